@@ -24,6 +24,7 @@ RESULT_FILE = "calibration.json"
 """Name of the result file in the run folder."""
 
 LrScaling = Literal["linear", "sqrt", "adascale", "none"]
+_MIN_DEFAULT_BLOCKS = 8
 
 
 @dataclass(frozen=True)
@@ -47,9 +48,10 @@ class LossTolerance:
             value = math.nan
         if not 0.0 < value < math.inf:
             raise UsageError(
-                f"--tolerance {text}: give a loss above 0, as in 0.01, or a share of it, as in 1%"
+                f"--tolerance {text}: give the allowed increase of the loss as a number above 0, "
+                "as in 0.01, or as a percentage, as in 1%"
             )
-        return cls(value / 100.0, True) if text.endswith("%") else cls(value)
+        return cls(value / 100.0, relative=True) if text.endswith("%") else cls(value)
 
     def accepts_loss(self, loss: float, baseline: float) -> bool:
         """Return True if `loss` is finite and within the tolerance of the baseline. Local."""
@@ -112,7 +114,7 @@ class CriticalBatchOptions:
                 f"need {2 * block}; lower --most, or take an earlier checkpoint"
             )
         if self.samples is None:
-            blocks = max(math.ceil(samples_per_epoch / 2 / block), 8)
+            blocks = max(math.ceil(samples_per_epoch / 2 / block), _MIN_DEFAULT_BLOCKS)
             return int(min(blocks, left // block)) * block
         if not 2 * block <= self.samples <= left:
             end = ""
@@ -153,6 +155,7 @@ class BatchTrialResult:
         return f"{numbers} {self.loss:>9.4f} {excess:>9} {held_out:>9}".rstrip()
 
 
+# The column "more" is the amount by which a trial's loss exceeds that of the first trial.
 TABLE_HEADER = f"{'batch':>9} {'lr':>9} {'steps':>7} {'loss':>9} {'more':>9} {'val loss':>9}"
 
 
@@ -196,7 +199,8 @@ class CriticalBatchResult:
         """
         if self.too_large is None:
             return "at least"
-        return "less than twice" if len(self.branches) == 2 else "found"
+        first_doubling_failed = len(self.branches) == 2
+        return "less than twice" if first_doubling_failed else "found"
 
     @property
     def noise_scale_factor(self) -> float | None:
@@ -264,9 +268,12 @@ def mean_loss_per_sample_block(
         samples_T: Samples of each step; a step that spans two blocks is shared out by samples.
         block: Samples of a block; the last one may be shorter.
     """
-    ends = np.concatenate([[0.0], np.cumsum(samples_T)])
-    edges = np.append(np.arange(0.0, ends[-1], block), ends[-1])
-    at_edges = np.interp(edges, ends, np.concatenate([[0.0], np.cumsum(loss_T)]))
+    # Interpolate the running total of the loss at the blocks' edges, and take its differences.
+    total_samples = np.concatenate([[0.0], np.cumsum(samples_T)])
+    total_loss = np.concatenate([[0.0], np.cumsum(loss_T)])
+    n_samples = total_samples[-1]
+    edges = np.append(np.arange(0.0, n_samples, block), n_samples)
+    at_edges = np.interp(edges, total_samples, total_loss)
     means: list[float] = (np.diff(at_edges) / np.diff(edges)).tolist()
     return means
 

@@ -153,8 +153,8 @@ def _trial_samples(request: calibration.CriticalBatchOptions, batch: int, traine
     left = math.inf
     if clock.asynchronous:
         raise UsageError(
-            "with asynchronous [[sync]] rules ranks advance independently, so branches would not "
-            "take the same samples; calibrate a run with synchronous rules"
+            "with asynchronous [[sync]] rules ranks advance independently, so the batch sizes "
+            "cannot be compared on the same samples; calibrate a run with synchronous rules"
         )
     # The other schedules end with the run.
     if trainer.ctx.config.lr.schedule not in ("constant", "step"):
@@ -164,6 +164,7 @@ def _trial_samples(request: calibration.CriticalBatchOptions, batch: int, traine
 
 def default_lr_scaling(trainer: Trainer) -> calibration.LrScaling:
     """Return the default learning-rate scaling: linear for SGD, otherwise sqrt. Local."""
+    # The kind may be an import path, such as "torch.optim:SGD".
     name = trainer.ctx.config.optimiser.kind.rpartition(":")[2].lower()
     return "linear" if name.endswith("sgd") else "sqrt"
 
@@ -185,8 +186,9 @@ def lr_scale_factor(
     if rule == "adascale" and multiple > 1:
         if noise is None or not noise.resolved:
             raise UsageError(
-                "--lr adascale: the run's B_S is not known, or not resolved; measure it with --set "
-                "batch.measure=on, or give linear, sqrt or none"
+                "--lr adascale needs the gradient diversity, but the run's B_S is not known or is "
+                "too uncertain; measure it with --set batch.measure=on, or give linear, sqrt or "
+                "none"
             )
         return multiple * adascale_lr_factor(multiple * batch, batch, noise.b_s - 1.0)
     power = {"linear": 1.0, "sqrt": 0.5}.get(rule, 0.0)
@@ -218,7 +220,7 @@ def run_batch_size_trial(
     """
     _restore_checkpoint(trainer, checkpoint)
     batch_global, gain = _batch_size_and_lr_gain(trainer)
-    sums_T2: list[tuple[float, float]] = []
+    step_sums: list[tuple[float, float]] = []
     lrs: list[float] = []
     remaining = samples
     diverged = False
@@ -226,12 +228,13 @@ def run_batch_size_trial(
         while remaining > 0:
             began = time.perf_counter()
             batch = trainer.ctx.loader.next_batch(multiple * batch_global, remaining)
+            # Ask for the learning rate at the run's own batch size; `factor` does the scaling.
             unscaled = replace(batch, batch_replica=max(1, round(batch.batch_replica / multiple)))
             lrs.append(trainer.learning_rate(unscaled, gain * factor))
             update = trainer.step_runner.run_step(batch, lrs[-1], began)
             local = trainer.ctx.control_plane.local_step_sums
             remaining -= batch.batch_global
-            sums_T2.append((local.loss, local.samples))
+            step_sums.append((local.loss, local.samples))
             if update.stop_reason:
                 return None
     except NonFinite:
@@ -240,7 +243,7 @@ def run_batch_size_trial(
         return None
     trainer.ctx.sync_rules.finish_pending()
     trainer.ctx.measurement.finish_pending()
-    loss_T, samples_T = _allreduce_losses(sums_T2, trainer.ctx.comm)
+    loss_T, samples_T = _allreduce_losses(step_sums, trainer.ctx.comm)
     finite = not diverged and bool(np.isfinite(loss_T).all())
     if finite:
         trainer.evaluator.run_validation()
@@ -293,9 +296,9 @@ def _batch_size_and_lr_gain(trainer: Trainer) -> tuple[int, float]:
 
 
 def _allreduce_losses(
-    sums_T2: list[tuple[float, float]], comm: Communicator
+    step_sums: list[tuple[float, float]], comm: Communicator
 ) -> tuple[np.ndarray, np.ndarray]:
     """All-reduce each step's loss sum and sample count, and return both arrays. Collective."""
-    sums = np.array(sums_T2, dtype=np.float64).reshape(-1, 2)
+    sums = np.array(step_sums, dtype=np.float64).reshape(-1, 2)
     comm.allreduce(sums)
     return sums[:, 0].copy(), sums[:, 1].copy()

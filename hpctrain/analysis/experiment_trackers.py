@@ -180,7 +180,7 @@ class WandbTracker(ExperimentTracker):
             self._run.log({**point.values, "time_s": point.time_s}, step=point.step)
 
     def end_run(self, state: str) -> None:
-        self._run.finish(exit_code=int(state == "failed"))
+        self._run.finish(exit_code=1 if state == "failed" else 0)
 
 
 TRACKERS: dict[TrackerName, Callable[[str, str], ExperimentTracker]] = {
@@ -224,8 +224,8 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     is_copy = _is_copied_run_folder(run, to, sent.get(to, {}))
     # Only a hash is kept, since an address may hold a password.
     server = hashlib.sha256(os.fsencode(tracker.server.rstrip("/"))).hexdigest()[:12]
-    is_moved = sent.get(to, {}).get("server", server) != server
-    progress: dict[str, Any] = {} if is_copy or is_moved else sent.get(to, {})
+    is_other_server = sent.get(to, {}).get("server", server) != server
+    progress: dict[str, Any] = {} if is_copy or is_other_server else sent.get(to, {})
 
     def save_progress(**changes: object) -> None:
         progress.update(changes)
@@ -237,6 +237,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
 
     status = read_status(run)
     settings = read_flat_config(run)
+    # The last step that is uploaded already; -1 for none.
     after = -1 if tracker.replaces_history else int(progress.get("step", -1))
     points = list(iter_new_metrics(metrics, after))
     if status is None or status.state not in _ENDED:
@@ -247,6 +248,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
             if run_id != progress.get("id"):
                 save_progress(step=-1, described=False)
             save_progress(id=run_id, run=str(run.resolve()), server=server)
+            # "described" says whether the run's settings have been uploaded.
             if not progress.get("described", True):
                 tracker.log_config(settings)
                 save_progress(described=True)
@@ -293,7 +295,7 @@ def upload_until_run_ends(
         BackendError: The first upload fails, or ten in a row after the run has ended.
     """
     failed = 0
-    worked = False
+    has_succeeded = False
     while True:
         status = read_status(run)
         ended = status is not None and status.state in _ENDED
@@ -302,13 +304,13 @@ def upload_until_run_ends(
             if ended or not tracker.replaces_history:
                 n_steps, _ = upload_run_metrics(run, to, tracker)
                 log(f"{n_steps} steps sent")
-            elif not worked:
+            elif not has_succeeded:
                 log(f"{to} is offline: the whole run is written when it is over")
             failed = 0
-            worked = True
+            has_succeeded = True
         except BackendError as error:
             failed += 1
-            if not worked or (ended and failed >= _MAX_RETRIES):
+            if not has_succeeded or (ended and failed >= _MAX_RETRIES):
                 raise
             log(f"{error}; tried again in {every_s:g} s")
         if ended and not failed:

@@ -107,10 +107,12 @@ def measure_gradient_diversity(
     full_dataset_diversity.choose_sample_indices(len(data.train), samples, seed)
     check_no_batch_norm(flat.module)
     diversity = measure_diversity(flat, spec, data.train, comm, count=samples, seed=seed)
-    n_rank = min(rank_samples, diversity.samples)
-    rank = None
-    if n_rank >= 2:
-        rank = measure_effective_rank(flat, spec, data.train, comm, count=n_rank, seed=seed)
+    n_rank_samples = min(rank_samples, diversity.samples)
+    effective_rank = None
+    if n_rank_samples >= 2:
+        effective_rank = measure_effective_rank(
+            flat, spec, data.train, comm, count=n_rank_samples, seed=seed
+        )
     data.close()
     return GradientDiversityReport(
         source=loaded.source,
@@ -119,8 +121,8 @@ def measure_gradient_diversity(
         ranks=comm.topology.describe(),
         batch_global=run.batch.batch_global,
         diversity=diversity,
-        effective_rank=rank,
-        rank_samples=n_rank if rank is not None else 0,
+        effective_rank=effective_rank,
+        rank_samples=n_rank_samples if effective_rank is not None else 0,
     )
 
 

@@ -55,5 +55,6 @@ def _checksum_on_gpu(raw_N: Tensor) -> Tensor:
     n_aligned = len(raw_N) // row_bytes * row_bytes
     matrix = raw_N[:n_aligned].view(torch.int32).view(-1, _ROW_WORDS)
     parts = (matrix.sum(0, dtype=torch.int32), matrix.sum(1, dtype=torch.int32), raw_N[n_aligned:])
+    # The weights make the sum depend on positions, and odd ones lose no bits when it wraps.
     weights = [torch.arange(len(part), device=part.device) * 2 + 1 for part in parts]
     return torch.stack([(p.long() * w * w * w).sum() for p, w in zip(parts, weights, strict=True)])

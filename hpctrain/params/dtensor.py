@@ -45,7 +45,8 @@ def local_shard(tensor: Any) -> Tensor:
 
 def shard_addresses(tensors: Sequence[Tensor]) -> list[int]:
     """Return the address of each tensor's `local_shard`, without a tensor operation. Local."""
-    if any(map(is_dtensor, set(map(type, tensors)))):  # by class, since it runs in every step
+    classes = set(map(type, tensors))  # fewer to check, since this runs in every step
+    if any(map(is_dtensor, classes)):
         tensors = list(map(torch_compat.dtensor_local_shard, tensors))
     return list(map(Tensor.data_ptr, tensors))
 
@@ -104,7 +105,8 @@ def shard_for_checkpoint(tensor: Any) -> Placed:
         start = first * inner
         stop = start + (n_blocks - 1) * stride + block
         spans = (StridedRange(start, stop, block, stride),)
-    return Placed(local.reshape(-1), "pieces", "keep", FlatVectorLayout(0, 1, spans))
+    layout = FlatVectorLayout(party=0, parties=1, spans=spans)  # a single replica
+    return Placed(local.reshape(-1), "pieces", "keep", layout)
 
 
 def prefix_keys_with_shard_id(state: State, shard: int) -> State:
@@ -127,7 +129,8 @@ def select_shard_state(state: State, shard: int) -> State:
 
     It undoes `prefix_keys_with_shard_id`, which put the shard's index before their names.
     """
-    return State(State(state.tensors).below(str(shard)).tensors, state.counters)
+    of_shard = State(state.tensors).below(str(shard))
+    return State(of_shard.tensors, state.counters)
 
 
 def dtensor_like(template: Any, local: Tensor) -> Any:

@@ -122,7 +122,7 @@ class FlatModel:
         named.sort(key=lambda item: self._saved_place(item[0]))
         # Taken before the sorts below, which a resume repeats for its own exchange.
         self._module_order = [name for name, _ in named]
-        named.sort(key=lambda item: not item[1].is_complex())
+        named.sort(key=lambda item: not item[1].is_complex())  # complex parameters first
         if comes_last is not None:
             named.sort(key=lambda item: comes_last(item[1].shape))
         self.names = [name for name, _ in named]
@@ -145,6 +145,7 @@ class FlatModel:
         self.has_bfloat16 = any(p.dtype == torch.bfloat16 for p in self.parameters)
         is_unaligned = _has_unaligned_gpu_params(self.parameters, self.slices)
         self._separate_storages = is_unaligned and not self.has_bfloat16
+        # The first parameter's separate storage needs room to start before the vector.
         padding = _ALIGNMENT_BYTES // self.dtype.itemsize if self._separate_storages else 0
         length = 0 if self.has_bfloat16 else padding + self.n_params
         self._params_P = like.new_zeros(length, dtype=self.dtype)[padding:]
@@ -179,11 +180,11 @@ class FlatModel:
         self._grad_views = dict(zip(self.parameters, self.typed_views(self.grads_P), strict=True))
         if not self.has_bfloat16:
             return
-        narrow = {i: p for i, p in enumerate(self.parameters) if p.dtype == torch.bfloat16}
-        sizes = [p.numel() for p in narrow.values()]
+        bfloat16_params = {i: p for i, p in enumerate(self.parameters) if p.dtype == torch.bfloat16}
+        sizes = [p.numel() for p in bfloat16_params.values()]
         self._bfloat16_grads_N = self.grads_P.new_zeros(sum(sizes), dtype=torch.bfloat16)
         start = 0
-        for (position, p), size in zip(narrow.items(), sizes, strict=True):
+        for (position, p), size in zip(bfloat16_params.items(), sizes, strict=True):
             self._float32_grads[p] = self._grad_views[p]
             self._grad_views[p] = self.view(position, self._bfloat16_grads_N[start : start + size])
             start += size
@@ -224,8 +225,9 @@ class FlatModel:
         """
         if self.has_bfloat16:
             raise ConfigError(
-                "this method needs all parameters in one float32 or float64 vector, and the model "
-                f"has bfloat16 parameters. {_FLOAT32_REMEDY}"
+                "the model has bfloat16 parameters, but the chosen gradient exchange or "
+                "synchronization rule needs all parameters in one float32 or float64 vector. "
+                f"{_FLOAT32_REMEDY}"
             )
         self.adopt_parameters()
         return self._params_P
@@ -302,6 +304,7 @@ class FlatModel:
         The caller must overwrite any other flat vectors, such as optimizer moments.
         """
         named = zip(self.names, self.shapes, strict=True)
+        # Only weights with 4 or 5 dimensions have a channels-last format.
         flags = [len(s) in (4, 5) and f"{CHANNELS_LAST}{name}" in counters for name, s in named]
         self._set_channels_last_format(flags)
 
@@ -344,8 +347,8 @@ class FlatModel:
         """
         if (memory_P.shape, memory_P.dtype) != (self.grads_P.shape, self.grads_P.dtype):
             raise ValueError(
-                f"gradients are {tuple(self.grads_P.shape)} {self.grads_P.dtype}; got memory for "
-                f"{tuple(memory_P.shape)} {memory_P.dtype}"
+                f"the gradient buffer must be {tuple(self.grads_P.shape)} {self.grads_P.dtype}, "
+                f"but is {tuple(memory_P.shape)} {memory_P.dtype}"
             )
         self.grads_P = memory_P.zero_()
         self._make_gradient_views()
@@ -504,10 +507,13 @@ class FlatModel:
             try:
                 tensor.copy_(flat.view(tensor.shape))
             except RuntimeError as error:
-                if not name or isinstance(error, torch.cuda.OutOfMemoryError):
+                is_flat_vector = name == ""
+                if is_flat_vector or isinstance(error, torch.cuda.OutOfMemoryError):
                     raise
                 kind = "parameter" if isinstance(source, nn.Parameter) else "buffer"
-                raise ConfigError(f"the {kind} {name}: {error}") from error
+                raise ConfigError(
+                    f"cannot write the broadcast values into the {kind} {name}: {error}"
+                ) from error
 
     def state(self) -> State:
         """Return the module's parameters, buffers and memory layout for a checkpoint. Local."""
@@ -597,7 +603,7 @@ def _check_dtype_and_device(
             allowed = "bfloat16, float32 or float64" if allows_bfloat16 else "float32 or float64"
             remedy = _FLOAT32_REMEDY
             if p.is_complex():
-                remedy = "hpctrain.attach and runs from a configuration train complex ones"
+                remedy = "To train complex parameters, use hpctrain.attach or a configured run"
             raise ConfigError(
                 f'parameter "{name}" is {p.dtype}; parameters must be {allowed}. {remedy}'
             )

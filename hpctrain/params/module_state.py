@@ -52,6 +52,7 @@ class _StateDictContents:
         buffers = module.named_buffers()
         live: dict[str, Tensor] = {f"param.{strip_wrapper_prefixes(n)}": p for n, p in parameters}
         live |= {f"buffer.{strip_wrapper_prefixes(n)}": buffer for n, buffer in buffers}
+        # Reversed, so that the first name of a shared tensor wins.
         by_memory = {_memory_identity(tensor): name for name, tensor in reversed(live.items())}
         self.aliases: dict[str, str] = {}
         for key, value in self.entries.items():
@@ -188,6 +189,7 @@ def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -
     tensors = [stored[str(index)].tensor for index in range(len(stored))]
     if current is None:
         return dict(deserialize(str(state.counters[EXTRA]), tensors))
+    # Serializing lists the current tensors in the same order, which gives their devices.
     _, live = serialize(dict(current), "", objects=True, skipped=[])
     if len(live) == len(tensors):
         tensors = [tensor.to(like.device) for tensor, like in zip(tensors, live, strict=True)]
@@ -286,7 +288,8 @@ def _check_tensor_names_match(module: nn.Module, live: _Tensors, stored: _SavedT
     surplus = sorted(stored.keys() - live.keys())
     if missing or surplus:
         raise ConfigError(
-            f"the stored state is not this model's: missing {missing[:3]}, surplus {surplus[:3]}"
+            f"the stored state is not this model's: it is missing {missing[:3]}, and has "
+            f"unexpected tensors {surplus[:3]}"
         )
 
 

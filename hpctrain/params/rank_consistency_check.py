@@ -26,7 +26,9 @@ def check_shapes_match_on_ranks(
         ConfigError: On all ranks. The message names the first difference.
     """
     local = [(name, f"{tuple(tensor.shape)} {tensor.dtype}") for name, tensor in named]
-    digest = hashlib.blake2b(repr([kind for _, kind in local]).encode(), digest_size=8).digest()
+    digest = hashlib.blake2b(
+        repr([signature for _, signature in local]).encode(), digest_size=8
+    ).digest()
     digests = comm.allgather_bytes(digest)
     if len(set(digests)) == 1:
         return
@@ -34,8 +36,11 @@ def check_shapes_match_on_ranks(
     of_root = comm.broadcast_json(local)
     of_other = comm.broadcast_json(local, other)
     pairs = zip_longest(of_root, of_other, fillvalue=("", ""))
+    # Each entry is (name, signature), and the names may differ.
     mismatch = next((a, b) for a, b in pairs if a[1] != b[1])
-    first, second = (f'"{name}" {kind}' if kind else "no more" for name, kind in mismatch)
+    first, second = (
+        f'"{name}" {signature}' if signature else "no more" for name, signature in mismatch
+    )
     raise ConfigError(
         f"the ranks' models differ in their {label}: rank 0 has {first} where rank {other} has "
         f"{second}. Build and freeze the same model on all ranks; count classes or tokens in all "

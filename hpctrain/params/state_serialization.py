@@ -25,6 +25,11 @@ from hpctrain.params.dtensor import is_dtensor, local_shard
 _JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
 _MAPPINGS: dict[str, type] = {"Counter": Counter, "OrderedDict": OrderedDict, "dict": dict}
+_REAL_KINDS = "biuf"
+"""NumPy's kinds of dtype for booleans, signed and unsigned integers, and floats."""
+# Checkpoints store these tags, so their values must stay.
+_DTENSOR_TAG = "spread"
+_BOUNDED_DEQUE_TAG = "bounded"
 
 
 def serialize(
@@ -79,8 +84,9 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
             return deferred[-1]
         if kind == "tensor":
             return tensors[content]
-        if kind == "spread":  # a DTensor, as [index, full shape]
-            return tensors[content[0]]
+        if kind == _DTENSOR_TAG:
+            index, _full_shape = content
+            return tensors[index]
         if kind == "complex":
             return torch.view_as_complex(tensors[content])
         if kind == "array":
@@ -93,11 +99,11 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         if kind == "BytesIO":
             return io.BytesIO(bytes.fromhex(content))
         if kind == "sparse":
-            *parts, flag = content
-            return torch.sparse_coo_tensor(*parts, is_coalesced=flag, check_invariants=True)
+            *parts, is_coalesced = content
+            return torch.sparse_coo_tensor(*parts, is_coalesced=is_coalesced, check_invariants=True)
         if kind == "Size":
             return torch.Size(content)
-        if kind == "bounded":
+        if kind == _BOUNDED_DEQUE_TAG:
             entries, maxlen = content
             return deque(entries, maxlen)
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
@@ -122,8 +128,8 @@ def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
     shapes: dict[int, tuple[int, ...]] = {}
 
     def collect(packed: dict[str, Any]) -> dict[str, Any]:
-        if packed.keys() == {"spread"}:
-            index, shape = packed["spread"]
+        if packed.keys() == {_DTENSOR_TAG}:
+            index, shape = packed[_DTENSOR_TAG]
             shapes[index] = tuple(shape)
         return packed
 
@@ -165,8 +171,13 @@ def _restore_objects(value: Any, current: Any) -> Any:
         for key, entry in value.items():
             value[key] = _restore_objects(entry, known.get(key))
     elif type(value) in (list, tuple):
-        items = dict(enumerate(current if isinstance(current, (list, tuple)) else ()))
-        return type(value)(_restore_objects(entry, items.get(i)) for i, entry in enumerate(value))
+        # The current sequence may be shorter than the saved one, or missing.
+        current_entries = current if isinstance(current, (list, tuple)) else ()
+        current_by_index = dict(enumerate(current_entries))
+        restored = [
+            _restore_objects(entry, current_by_index.get(i)) for i, entry in enumerate(value)
+        ]
+        return type(value)(restored)
     return value
 
 
@@ -178,6 +189,7 @@ class _JsonStateEncoder:
     skipped: list[UsageError] | None
     tensors: list[Tensor] = field(default_factory=list)
     _enclosing: set[int] = field(default_factory=set)
+    """The ids of the objects that are being encoded, so that a reference cycle is skipped."""
 
     def encode(self, value: Any, label: str) -> Any:
         """Convert a nested value to JSON-compatible data, for a checkpoint without pickle.
@@ -192,10 +204,11 @@ class _JsonStateEncoder:
             indices, values = torch_compat.sparse_indices_and_values(value)
             parts = [indices, values, value.shape, value.is_coalesced()]
             return {"sparse": self.encode(parts, label)}
-        if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
-            self.tensors.append(torch.from_numpy(np.require(value, requirements=["C", "W"])))
+        if isinstance(value, np.ndarray) and value.dtype.kind in _REAL_KINDS:
+            array = np.require(value, requirements=["C_CONTIGUOUS", "WRITEABLE"])
+            self.tensors.append(torch.from_numpy(array))
             return {"array": len(self.tensors) - 1}
-        if isinstance(value, np.generic) and value.dtype.kind in "biuf":
+        if isinstance(value, np.generic) and value.dtype.kind in _REAL_KINDS:
             return {"scalar": [str(value.dtype), value.item()]}
         if isinstance(value, bytes):
             return {"bytes": value.hex()}
@@ -204,7 +217,7 @@ class _JsonStateEncoder:
         if isinstance(value, torch.Size):
             return {"Size": list(value)}
         if isinstance(value, deque) and value.maxlen is not None:
-            return {"bounded": [self.encode(list(value), label), value.maxlen]}
+            return {_BOUNDED_DEQUE_TAG: [self.encode(list(value), label), value.maxlen]}
         for name, kind in _SEQUENCES.items():
             if type(value) is kind:
                 entries: list[Any] = list(cast("Iterable[Any]", value))
@@ -223,7 +236,7 @@ class _JsonStateEncoder:
     def _encode_tensor(self, value: Tensor) -> dict[str, Any]:
         if is_dtensor(value):
             self.tensors.append(value)
-            return {"spread": [len(self.tensors) - 1, list(value.shape)]}
+            return {_DTENSOR_TAG: [len(self.tensors) - 1, list(value.shape)]}
         is_complex = value.is_complex()
         self.tensors.append(torch.view_as_real(value.resolve_conj()) if is_complex else value)
         return {"complex" if is_complex else "tensor": len(self.tensors) - 1}
@@ -243,6 +256,7 @@ class _JsonStateEncoder:
                 self._enclosing.add(id(value))
                 content = [type(value).__name__, self.encode(state, label)]
                 self._enclosing.remove(id(value))
+                # The pair [class name, state] is tagged like any other encoded list.
                 return {"object": {"list": content}}
         error = UsageError(
             f"{label} is a {type(value).__module__}.{type(value).__qualname__}; only numbers, "

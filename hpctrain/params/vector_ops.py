@@ -21,6 +21,8 @@ _CPU_BLOCK_SIZE = 1 << 20
 """Elements per block on a CPU; the sum of their squares has a relative error of 2e-5."""
 _GPU_BLOCK_SIZE = 1 << 30
 """Elements per block on a GPU, because cuBLAS uses 32-bit lengths."""
+_CPU_CACHE_ELEMENTS = 1 << 17
+_GPU_TEMPORARY_ELEMENTS = 1 << 25
 
 
 def norm(vector_N: Tensor) -> Tensor:
@@ -61,7 +63,7 @@ def dot(a_N: Tensor, b_N: Tensor) -> Tensor:
 
 def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
     """Yield equally long vectors in blocks that fit a CPU's cache, or bound a GPU's temporaries."""
-    length = 1 << 17 if vectors[0].is_cpu else 1 << 25
+    length = _CPU_CACHE_ELEMENTS if vectors[0].is_cpu else _GPU_TEMPORARY_ELEMENTS
     return zip(*(vector.split(length) for vector in vectors), strict=True)
 
 

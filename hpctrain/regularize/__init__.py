@@ -61,6 +61,6 @@ def require_fit(regularisers: Sequence[RegularizerConfig], gives: str) -> None:
         if config.adjusts_gradient and gives == "update":
             raise ValueError(
                 f'[[regularizer]] kind = "{config.kind}" adds to the summed gradient before the '
-                'optimizer\'s step, and an exchange with gives = "update" has made its update by '
-                'then: set exchange.gives = "gradient", or exchange.kind = "dense"'
+                'optimizer\'s step, but an exchange with gives = "update" applies the update '
+                'itself: set exchange.gives = "gradient", or exchange.kind = "dense"'
             )

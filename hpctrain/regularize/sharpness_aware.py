@@ -27,6 +27,9 @@ from hpctrain.regularize.regularizers import Regularizer
 if TYPE_CHECKING:
     from hpctrain.regularize.config import Sam
 
+_SEED_STRIDE = 1_000_003
+"""Keeps apart the seeds of different replicas, to which the step is added."""
+
 
 class SharpnessAwarePerturbation(Regularizer):
     """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
@@ -56,7 +59,7 @@ class SharpnessAwarePerturbation(Regularizer):
         self._saved_P = params_P.clone()
         if self._config.form == "average":
             generator = torch.Generator(params_P.device)
-            generator.manual_seed((self._seed * 1_000_003 + step) % 2**63)
+            generator.manual_seed((self._seed * _SEED_STRIDE + step) % 2**63)
             noise_P = torch.empty_like(params_P).normal_(generator=generator)
             params_P.add_(noise_P, alpha=self._config.rho / len(params_P) ** 0.5)
             return

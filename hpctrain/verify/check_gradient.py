@@ -11,11 +11,16 @@ from torch import Tensor
 
 from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.mismatch_diagnoses import report_mismatch
+from hpctrain.verify.shared_names import CANNOT_COMPARE
 from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
 from hpctrain.verify.training_trace import StepRecord, Steps, Traces, TrainingTrace
 
 _TOLERANCE_FACTOR = 10.0
 """A difference counts as a fault if it exceeds the rounding error by this factor."""
+_SCALE_TOLERANCE = 0.01
+"""Two factors on a gradient count as equal if they are this close."""
+_REPLAY_TOLERANCE = 1e-3
+"""The relative tolerance for a replay's losses and its count of targets."""
 _CAVEAT = (
     "; not compared with one process that has all samples, which draws other random numbers or "
     "computes another loss"
@@ -86,6 +91,8 @@ class VerificationTraces:
         indices = []
         for index, (a, b) in enumerate(zip(actual, other, strict=True)):
             measured = max((row[index] for row in errors), default=0.0)
+            # Allow for the measured rounding, and for that of this and of the whole gradient's
+            # size.
             scale = margin * max(l2_norm([a]), factor * l2_norm([b])) + overall
             if l2_norm([a - factor * b]) > margin * measured + margin * eps * scale:
                 indices.append(index)
@@ -104,8 +111,8 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
     first = runs.ranks[0]
     if mismatched := unequal_tensor_indices([s.gradient for s in steps], first.eps):
         return _report_unsynced_gradients(runs, steps, mismatched)
-    in_turn = not runs.rank_replays
-    full = _replayed_gradient(runs.full_replay, runs.ranks, step.number, in_turn=in_turn)
+    accumulates = not runs.rank_replays
+    full = _replayed_gradient(runs.full_replay, runs.ranks, step.number, accumulates=accumulates)
     if full and not runs.gradient_mismatches(step.gradient, full):
         return Finding("gradient", "ok", "that of one process with the samples of all ranks")
     pairs = zip(runs.rank_replays, runs.ranks, strict=False)
@@ -114,9 +121,9 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
     uses_rng = any(before != after for piece in step.rng_hashes for before, after in piece)
     # Random masks and batch statistics change when the ranks' batches are concatenated.
     depends_on_batching = uses_rng or first.has_batch_norm
-    exact = full if in_turn or not depends_on_batching else None
-    has_all = len(per_rank) == ranks
-    comparable = has_all and not (first.has_sync_batch_norm and uses_rng)
+    exact = full if accumulates or not depends_on_batching else None
+    has_all_replays = len(per_rank) == ranks
+    comparable = has_all_replays and not (first.has_sync_batch_norm and uses_rng)
     if comparable:
         finding = _compare_with_mean_gradient(runs, steps, per_rank, full, exact)
         if finding:
@@ -128,12 +135,12 @@ def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
         return _report_unknown_cause(runs, step, exact)
     if first.has_sync_batch_norm:
         reason = "batch normalization over all ranks and random masks at once"
-    elif has_all:
+    elif has_all_replays:
         mean = _weighted_mean_gradient(per_rank, _rank_loss_weights(runs, steps))
         return _report_unknown_cause(runs, step, mean)
     else:
         reason = runs.first_replay_error_message or _UNKNOWN_DATA_SOURCE
-    return Finding("followed", "warning", f"the gradient cannot be repeated: {reason}")
+    return Finding(CANNOT_COMPARE, "warning", f"the gradient cannot be repeated: {reason}")
 
 
 def _compare_with_mean_gradient(
@@ -146,7 +153,8 @@ def _compare_with_mean_gradient(
     """Compare the distributed gradient with the weighted mean of each rank's recomputed one.
 
     Returns the check's result if they agree, or differ in a known way such as by a constant factor;
-    otherwise None.
+    otherwise None. `full` is one process's gradient of all samples. `exact` is the same, but None
+    if random masks or batch statistics make it differ from the ranks' anyway.
     """
     step = steps[0]
     ranks = len(per_rank)
@@ -154,17 +162,19 @@ def _compare_with_mean_gradient(
     actual = step.gradient
     mean = _weighted_mean_gradient(per_rank, weights)
     # The gradient of a summed loss grows by `ranks` with all samples, and that of a mean by 1.
+    # The square root lies between the two.
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
     factor = _least_squares_scale(actual, mean) if runs.gradient_mismatches(actual, mean) else 1.0
     if not runs.gradient_mismatches(actual, mean, factor):
-        if abs(factor - ranks) < 0.01 and (grows or step.loss_is_sum):
+        if abs(factor - ranks) < _SCALE_TOLERANCE and (grows or step.loss_is_sum):
             return Finding("gradient", "note", f"the sum of the ranks' own gradients{_CAVEAT}")
-        if abs(factor - 1) > 0.01:
+        if abs(factor - 1) > _SCALE_TOLERANCE:
             return _report_misscaled_gradient(step, factor, mean)
         if step.loss_is_sum and (grows or full is None):
             norm = l2_norm(actual)
             return report_mismatch("sum", step, ranks=norm, alone=ranks * norm)
-        if exact and runs.gradient_mismatches(exact, actual, ranks):
+        # The loss is neither a mean nor a sum over samples, so it relates them to each other.
+        if exact and runs.gradient_mismatches(exact, actual, factor=ranks):
             return report_mismatch("pairs", step, ranks=l2_norm(actual), alone=l2_norm(exact))
         if grows:
             text = "the mean over all samples, if the loss is divided by the batch size of a rank"
@@ -188,7 +198,7 @@ def _compare_with_mean_gradient(
 
 
 def _replayed_gradient(
-    trace: TrainingTrace, ranks: Traces, number: int, *, in_turn: bool = False
+    trace: TrainingTrace, ranks: Traces, number: int, *, accumulates: bool = False
 ) -> Gradient | None:
     """Return the gradient that a single-process rerun computed at optimizer step `number`.
 
@@ -200,26 +210,26 @@ def _replayed_gradient(
     grads = trace.steps[number].gradient
     counted = trace.steps[number].n_targets
     counts = [rank.steps[number].n_targets for rank in ranks]
-    if min(abs(counted - n) for n in (sum(counts), counts[0])) > 1e-3 * counted:
+    if min(abs(counted - n) for n in (sum(counts), counts[0])) > _REPLAY_TOLERANCE * counted:
         return None  # matches neither the ranks' total nor one rank's (contrastive losses)
     if not trace.n_replaced_inputs:
         return grads
     # With replaced inputs, it is a reference only if its losses are proportional to the ranks'.
     ratios = []
     for alone, *steps in zip(trace.steps, *(rank.steps for rank in ranks), strict=False):
-        rank_losses = _combine_rank_losses(steps, in_turn)
+        rank_losses = _combine_rank_losses(steps, accumulates)
         for replayed, recorded in zip(alone.losses, rank_losses, strict=False):
             ratios.append(replayed / (recorded or 1.0))
-    return grads if max(ratios) - min(ratios) <= 1e-3 * abs(max(ratios)) else None
+    return grads if max(ratios) - min(ratios) <= _REPLAY_TOLERANCE * abs(max(ratios)) else None
 
 
-def _combine_rank_losses(steps: Steps, in_turn: bool) -> list[float]:
+def _combine_rank_losses(steps: Steps, accumulates: bool) -> list[float]:
     """Combine the ranks' micro-batch losses into those of one process, up to a fixed factor.
 
     They are concatenated if that process accumulates the ranks' batches one after another
-    (`in_turn`), and averaged otherwise.
+    (`accumulates`), and averaged otherwise.
     """
-    if in_turn:
+    if accumulates:
         return [loss for step in steps for loss in step.losses]
     return [sum(row) / len(row) for row in zip(*(step.losses for step in steps), strict=False)]
 
@@ -261,7 +271,7 @@ def _report_unsynced_gradients(runs: VerificationTraces, steps: Steps, wrong: li
     first = steps[0].gradient
     other = steps[1].gradient
     factor = _least_squares_scale(other, first)
-    if not runs.gradient_mismatches(other, first, factor) and abs(factor - 1) > 0.01:
+    if not runs.gradient_mismatches(other, first, factor) and abs(factor - 1) > _SCALE_TOLERANCE:
         return report_mismatch("scaled apart", steps[0], factor=factor)
     names = steps[0].names
     norms = [l2_norm([step.gradient[wrong[0]]]) for step in steps]

@@ -9,6 +9,8 @@ from hpctrain.verify.mismatch_diagnoses import report_mismatch
 from hpctrain.verify.training_trace import EpochRecord, StepRecord, Traces, TrainingTrace
 
 Epochs = Sequence[EpochRecord]
+_MIN_ORDER_SAMPLES = 3
+"""Fewer samples than this say nothing about an epoch's order."""
 
 
 def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Finding:
@@ -51,6 +53,7 @@ def _check_shard_coverage(step: StepRecord, epochs: Epochs, alone: EpochRecord) 
     if not data or not is_known or any(len(set(part)) < len(part) for part in parts):
         return None  # each rank has its own dataset, or samples with replacement
     union = {index for part in parts for index in part}
+    # Padding may repeat up to one global batch, and `drop_last` may leave one out.
     batch = sum(len(epoch.batches[0]) for epoch in epochs if epoch.batches)
     doubles = sum(map(len, parts)) - len(union)
     if doubles > batch:
@@ -77,9 +80,11 @@ def _check_epoch_reshuffled(step: StepRecord, before: Epochs, epoch: EpochRecord
     first = before[-1].sample_indices()
     now = epoch.sample_indices()
     n_compared = min(len(first), len(now))
-    if n_compared < 3 or first[:n_compared] != now[:n_compared] or now == sorted(now):
+    repeats_order = n_compared >= _MIN_ORDER_SAMPLES and first[:n_compared] == now[:n_compared]
+    is_shuffled = now != sorted(now)
+    if not (repeats_order and is_shuffled):
         return None
-    return report_mismatch("same order", step, epoch.line, ranks=now[:3])
+    return report_mismatch("same order", step, epoch.line, ranks=now[:_MIN_ORDER_SAMPLES])
 
 
 def _check_rank_inputs_differ(ranks: Traces, number: int) -> Finding:
@@ -90,6 +95,7 @@ def _check_rank_inputs_differ(ranks: Traces, number: int) -> Finding:
     others = [step.inputs for step in ranks[0].steps if step.names == steps[0].names]
     constant = len(others) > 1 and all(other == others[0] for other in others)
     losses = [steps[rank].losses for rank in same]
+    # An input that never changes may not be the data, so then the losses must be equal too.
     if same and (not constant or all(loss == losses[0] for loss in losses)):
         return report_mismatch("same samples", steps[0], ranks=same)
     rows = sum(step.n_loaded or step.n_rows for step in steps)

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.verify import unsaved_state_report
 from hpctrain.verify.resume_test_job import ResumeJobTrace, ResumeStepRecord
+from hpctrain.verify.shared_names import OUTPUT_KEY
 from hpctrain.verify.state_snapshot import ValueSummary, relative_difference
 from hpctrain.verify.unsaved_state_report import UnrestoredValue, diff_state_snapshots
 
@@ -22,12 +23,18 @@ _EXACT_TOLERANCE = 1e-6
 """Relative tolerance while the two runs have been bitwise identical so far."""
 _DRIFT_JUMP_FACTOR = 100.0
 """Rounding errors grow slowly: a difference counts if it is this many times the largest so far."""
+_LR_TOLERANCE = 1e-9
+_NOISE_MARGIN = 10
+_NOISE_UPDATES = 3
+"""Values that differ in this many last updates of a matching job are ignored from then on."""
+_MAX_NAMES_SHOWN = 9
+_UNKNOWN_CAUSE = ""
 _STATEFUL_KINDS = ("object", "generator", "hook")
 _GENERIC_FIXES = {
     "batches": "give track the loader that the loop reads, and let the order and the random "
     "numbers of the data follow from a seed and the epoch",
-    "": "give track all that the loop changes: objects with a state_dict() by name, and other "
-    "values in a dictionary",
+    _UNKNOWN_CAUSE: "give track all that the loop changes: objects with a state_dict() by name, "
+    "and other values in a dictionary",
 }
 
 
@@ -52,7 +59,7 @@ def _earliest_rank_error(jobs: Sequence[ResumeJobTrace]) -> tuple[str, dict[str,
     if not earliest.raised:
         return earliest.error, {}
     _, traceback_text = earliest.raised[0]
-    return earliest.error, {"said": traceback_text}
+    return earliest.error, {OUTPUT_KEY: traceback_text}
 
 
 def compare_resumed_run(
@@ -68,7 +75,7 @@ def compare_resumed_run(
         baseline: The per-rank traces of the uninterrupted run.
         jobs: The per-rank traces of each job in the chain of stops and resumes.
     """
-    reorders_sums = len(baseline) > 2
+    reorders_sums = len(baseline) > 2  # a sum over two ranks is the same in either order
     ranks = [
         _RankResumeComparison(rank, trace, [job[rank] for job in jobs], reorders_sums)
         for rank, trace in enumerate(baseline)
@@ -90,7 +97,7 @@ def compare_resumed_run(
     if error or (jobs[-1][0].at_stop is None and n_made < n_expected):
         problem = error or f"it ends after update {n_made}, and without the stop it continues"
         text = f"resumed after update {done}, {problem}"
-        return [first.report_fault("", text, n_made + 1, values)]
+        return [first.report_fault(_UNKNOWN_CAUSE, text, n_made + 1, values)]
     all_lost = (diff for rank in ranks for diff in rank.lost if diff.baseline.kind != "data")
     lost = unsaved_state_report.keep_one_value_per_object(all_lost)
     findings = [_report_resume_matches(ranks)]
@@ -122,7 +129,7 @@ def _report_resume_matches(ranks: Sequence[_RankResumeComparison]) -> Finding:
     state = updates[compared - 1].state.values()
     objects = [*dict.fromkeys(leaf.owner for leaf in state if leaf.kind in _STATEFUL_KINDS)]
     inputs = ["batches"] if any(update.inputs for update in updates) else []
-    names = join_truncated([*inputs, "learning rates", "weights", *objects], 9)
+    names = join_truncated([*inputs, "learning rates", "weights", *objects], _MAX_NAMES_SHOWN)
     text = f"stopped after update {points}: {names} are as without a stop up to update {compared}"
     if any(rank.drift for rank in ranks):
         text += ", but for rounding"
@@ -168,23 +175,26 @@ class _RankResumeComparison:
         """
         for job_index, job in enumerate(self.jobs):
             pairs = [*zip(self.baseline.history[self.n_compared :], job.history, strict=False)]
-            if job_index:
+            is_resumed = job_index > 0
+            if is_resumed:
                 self._collect_unrestored_state(self.jobs[job_index - 1], job)
                 if fault := self._compare_final_state(self.jobs[job_index - 1], job):
                     return fault
             for index, (expected, actual) in enumerate(pairs):
                 mismatch = next(self._iter_step_mismatches(expected, actual), None)
-                if mismatch and not job_index:
-                    return self._report_nondeterminism(mismatch[1])
-                if not mismatch and job_index:
+                if mismatch and not is_resumed:
+                    _, description = mismatch
+                    return self._report_nondeterminism(description)
+                if not mismatch and is_resumed:
                     mismatch = self._compare_script_state(pairs, index)
                 if mismatch:
                     return self.report_fault(*mismatch, self.n_compared + 1, {"line": actual.line})
+                # Beyond this drift, a fault could no longer be told from rounding.
                 if self.drift > self._max_rounding_error:
                     return None
                 self.n_compared += 1
-            noise = 10 * self._max_rounding_error if self.drift else 0.0
-            for a, b in pairs[-3:]:
+            noise = _NOISE_MARGIN * self._max_rounding_error if self.drift else 0.0
+            for a, b in pairs[-_NOISE_UPDATES:]:
                 self.ignored |= {d.path for d in diff_state_snapshots(a.state, b.state, noise)}
         return None
 
@@ -243,7 +253,7 @@ class _RankResumeComparison:
             if relative_difference(a, b) > limit:
                 yield "batches", _format_diff("the batch that the model gets", a.text, b.text)
         for a, b in zip(actual.learning_rates, expected.learning_rates, strict=False):
-            if relative_difference(a, b) > (limit if self.drift else 1e-9):
+            if relative_difference(a, b) > (limit if self.drift else _LR_TOLERANCE):
                 yield "learning rate", _format_diff("the learning rate", a.text, b.text)
         if len(actual.weights) != len(expected.weights):
             counts = len(actual.weights), len(expected.weights)
@@ -293,6 +303,7 @@ class _RankResumeComparison:
                 # An EMA of the weights is a result; an epoch's logging sums reset with the next.
                 has_weight_shape = leaf.value.exact in shapes
                 last = len(pairs) - 1
+                # So it must still differ two updates later, or else at the job's end.
                 later = min(2, last) if has_weight_shape else last
                 uninterrupted, resumed = pairs[later]
                 diffs = diff_state_snapshots(uninterrupted.state, resumed.state, _EXACT_TOLERANCE)
@@ -320,21 +331,22 @@ class _RankResumeComparison:
         It names the variables that the checkpoint did not restore, and says how to save them.
         """
         lost = unsaved_state_report.keep_one_value_per_object(self.lost)
-        if cause:
+        if cause != _UNKNOWN_CAUSE:
             rank = f" on rank {self.rank}" if self.rank else ""
             place = f"{values['line']}, update {update}{rank}"
             text = f"{place}, after a stop at update {self.stops[-1]}: {text}"
-        named = self.lost[-1].baseline.owner if cause == "state" else ""
-        lost.sort(key=lambda d: d.baseline.owner != named)
-        if others := [d for d in lost if d.baseline.owner != named]:
+        differing_owner = self.lost[-1].baseline.owner if cause == "state" else ""
+        # The object whose state was found to differ comes first.
+        lost.sort(key=lambda d: d.baseline.owner != differing_owner)
+        if others := [d for d in lost if d.baseline.owner != differing_owner]:
             text += f". Lost at the stop: {unsaved_state_report.format_unrestored_values(others)}"
         # A tracked object that the resume has restored differs only because of what was lost.
-        n_entries = sum(d.baseline.owner == named for d in self.lost)
+        n_entries = sum(d.baseline.owner == differing_owner for d in self.lost)
         was_restored = n_entries == 1 and self.lost[-1].baseline.is_tracked
         causes = others if was_restored and others else lost
         fixes = [unsaved_state_report.suggest_checkpoint_fixes(causes)] if causes else []
         if not lost or (cause == "batches" and all(d.baseline.kind == "variable" for d in lost)):
-            fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[""]))
+            fixes.append(_GENERIC_FIXES.get(cause, _GENERIC_FIXES[_UNKNOWN_CAUSE]))
         fields = {"cause": cause, "update": update, "rank": self.rank}
         names = {"lost": [d.name for d in lost]}
         return Finding(_CHECK_ID, "fault", text, "; ".join(fixes), fields | names | values)

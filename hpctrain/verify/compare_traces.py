@@ -8,8 +8,16 @@ from hpctrain.doctor.check_result import Finding
 from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
 from hpctrain.verify.check_samples import check_data_sharding
 from hpctrain.verify.mismatch_diagnoses import LR_CHECK, report_mismatch
+from hpctrain.verify.shared_names import CANNOT_COMPARE
 from hpctrain.verify.tensor_fingerprint import l2_norm, unequal_tensor_indices
 from hpctrain.verify.training_trace import StepRecord, Steps, Traces, TrainingTrace
+
+_RANK_TOLERANCE = 1e-5
+"""The relative difference up to which the ranks' values count as equal."""
+_REPLAY_TOLERANCE = 1e-3
+"""The same between the ranks and a single process."""
+_ROUNDING_MARGIN = 10
+_MAX_RATES_SHOWN = 4
 
 
 def compare_with_single_process(runs: VerificationTraces, resumed: Traces) -> list[Finding]:
@@ -23,7 +31,7 @@ def compare_with_single_process(runs: VerificationTraces, resumed: Traces) -> li
     """
     if (replay := runs.first_successful_replay) is None:
         reason = runs.first_replay_error_message or "it makes fewer updates there"
-        return [Finding("followed", "warning", f"in one process, {reason}")]
+        return [Finding(CANNOT_COMPARE, "warning", f"in one process, {reason}")]
     passed: dict[str, Finding] = {}
     for reference, *steps in zip(replay.steps, *(t.steps for t in runs.ranks), strict=False):
         for finding in _run_training_step_checks(runs, steps, reference, replay):
@@ -32,7 +40,7 @@ def compare_with_single_process(runs: VerificationTraces, resumed: Traces) -> li
             if finding.check not in passed or finding.level == "note":
                 passed[finding.check] = finding
     if reason := next((trace.unfinished for trace in runs.ranks if trace.unfinished), ""):
-        return [*passed.values(), Finding("followed", "warning", reason)]
+        return [*passed.values(), Finding(CANNOT_COMPARE, "warning", reason)]
     findings = list(passed.values())
     if sum(epoch.had_backward for epoch in runs.ranks[0].epochs) == 1:
         text = "not compared: no second pass over a loader was seen"
@@ -54,15 +62,15 @@ def _run_training_step_checks(
     yield from _check_clipping_order(runs, steps)
     yield check_averaged_gradient(runs, steps)
     yield _check_clipped_gradient(steps[0], reference)
-    yield _check_learning_rate(steps, reference, [t.steps for t in (runs.ranks[0], trace)])
+    yield _check_learning_rate(steps, reference, [runs.ranks[0].steps, trace.steps])
     yield _check_update(runs, steps[0], reference)
 
 
 def _check_rng_differs_across_ranks(steps: Steps) -> Finding:
     """Check that no two ranks draw the same random numbers, such as dropout masks, in a forward."""
     drawn = False
-    for pieces in zip(*(step.rng_hashes for step in steps), strict=False):
-        for generator in zip(*pieces, strict=True):  # of the host, then of the GPU
+    for forward_by_rank in zip(*(step.rng_hashes for step in steps), strict=False):
+        for generator in zip(*forward_by_rank, strict=True):  # of the host, then of the GPU
             before = [state for state, _ in generator]
             if steps[0].has_dropout or any(state != after for state, after in generator):
                 drawn = True
@@ -77,10 +85,11 @@ def _check_buffers_equal(runs: VerificationTraces, steps: Steps) -> Finding:
     for name, buffer in steps[0].buffers.items():
         norms = [l2_norm([step.buffers.get(name, buffer)]) for step in steps]
         gaps = [l2_norm([buffer - step.buffers.get(name, buffer)]) for step in steps]
-        if max(gaps) > 1e-5 * max(norms):
+        if max(gaps) > _RANK_TOLERANCE * max(norms):
             if runs.ranks[0].attached:
                 return Finding("statistics", "note", "of each rank until sync.join(): their mean")
-            return report_mismatch("buffers", steps[0], name=name.partition(" ")[2], ranks=norms)
+            _, _, buffer_name = name.partition(" ")  # after the model's number
+            return report_mismatch("buffers", steps[0], name=buffer_name, ranks=norms)
     return Finding("statistics", "ok", "equal on all ranks" if steps[0].buffers else "none")
 
 
@@ -112,8 +121,8 @@ def _check_clipped_gradient(first: StepRecord, reference: StepRecord) -> Finding
         [grad for grad, is_clipped in zip(step.applied, clipped, strict=True) if is_clipped]
         for step in (first, reference)
     )
-    apart = l2_norm([a - b for a, b in zip(actual, expected, strict=True)])
-    if apart > 1e-3 * max(l2_norm(actual), l2_norm(expected)):
+    distance = l2_norm([a - b for a, b in zip(actual, expected, strict=True)])
+    if distance > _REPLAY_TOLERANCE * max(l2_norm(actual), l2_norm(expected)):
         return report_mismatch(
             "clipped", first, ranks=l2_norm(actual), threshold=first.threshold,
             alone=l2_norm(expected), threshold_alone=reference.threshold,
@@ -133,18 +142,21 @@ def _check_learning_rate(steps: Steps, reference: StepRecord, history: list[Step
     if any(lr != first.lr for lr in lrs):
         return report_mismatch("step sizes", first, ranks=[lr[0] for lr in lrs])
     for values in zip(*(step.plateau_metrics for step in steps), strict=False):
-        if max(values) - min(values) > 1e-5 * max(map(abs, values)):
+        if max(values) - min(values) > _RANK_TOLERANCE * max(map(abs, values)):
             return report_mismatch("plateau", first, ranks=values)
     counts = [first.n_scheduler_steps, reference.n_scheduler_steps]
-    if first.number and counts[0] != counts[1] and not first.uses_accelerate:
+    # Accelerate steps its scheduler once per rank on purpose.
+    if first.number > 0 and counts[0] != counts[1] and not first.uses_accelerate:
         return report_mismatch("schedule", first, ranks=counts[0], alone=counts[1], lr=first.lr)
     if not first.lr:
         text = "not compared: the optimizer's groups have no learning rate"
         return Finding(LR_CHECK, "note", text)
-    text = ", ".join(f"{lr:g}" for lr in first.lr[:4])
+    text = ", ".join(f"{lr:g}" for lr in first.lr[:_MAX_RATES_SHOWN])
     if _lr_ratios([first], [reference]) == {1.0}:
         return Finding(LR_CHECK, "ok", text)
-    if _lr_ratios(*history) in ({float(ranks)}, {_round_to_five_digits(ranks**0.5)}):
+    linear_scaling = {float(ranks)}
+    sqrt_scaling = {_round_to_five_digits(ranks**0.5)}
+    if _lr_ratios(*history) in (linear_scaling, sqrt_scaling):
         text += ": that of one process, scaled with the number of ranks"
     elif _is_schedule_shortened(history, ranks):
         text += f": its schedule is {ranks} times as short in updates, as epochs are"
@@ -160,7 +172,10 @@ def _is_schedule_shortened(history: list[Steps], ranks: int) -> bool:
         return False
     if len(_lr_ratios(distributed, single[::ranks])) > 1:
         return False
-    return len(distributed) <= ranks or distributed[1].lr != single[1].lr
+    if len(distributed) <= ranks:
+        return True
+    # A faster schedule must already differ at the second update.
+    return distributed[1].lr != single[1].lr
 
 
 def _lr_ratios(actual: Steps, other: Steps) -> set[float]:
@@ -172,6 +187,7 @@ def _lr_ratios(actual: Steps, other: Steps) -> set[float]:
         if other_lr:
             ratios.add(_round_to_five_digits(lr / other_lr))
         else:
+            # Two zeros count as equal, and 0 stands for any other ratio to zero.
             ratios.add(1.0 if lr == 0.0 else 0.0)
     return ratios or {1.0}
 
@@ -185,7 +201,8 @@ def _check_update(runs: VerificationTraces, step: StepRecord, reference: StepRec
     tensors = zip(step.names, step.before, step.after, reference.after, strict=True)
     for name, before, actual, expected in tensors:
         moved = [l2_norm([actual - before]), l2_norm([expected - before])]
-        tolerance = 1e-3 * max(moved) + 10 * runs.ranks[0].eps * l2_norm([actual])
+        rounding = _ROUNDING_MARGIN * runs.ranks[0].eps * l2_norm([actual])
+        tolerance = _REPLAY_TOLERANCE * max(moved) + rounding
         if l2_norm([actual - expected]) > tolerance:
             return report_mismatch("update", step, name=name, ranks=moved[0], alone=moved[1])
     return Finding("update", "ok", "as in one process")
@@ -197,10 +214,10 @@ def _check_script_resume(ranks: Traces, resumed: Traces) -> Iterator[Finding]:
         if error := next((t.error for t in resumed if t.loaded_file and t.error), ""):
             yield Finding("resume", "note", f"started again, {error}")
         return
-    after = ranks[0].saved_files.get(resumed[0].loaded_file, len(ranks[0].steps))
+    saved_at = ranks[0].saved_files.get(resumed[0].loaded_file, len(ranks[0].steps))
     eps = ranks[0].eps
     for trace, other in zip(ranks, resumed, strict=True):
-        for expected, actual in zip(trace.steps[after:], other.steps, strict=False):
+        for expected, actual in zip(trace.steps[saved_at:], other.steps, strict=False):
             if actual.lr != expected.lr:
                 lr = actual.lr
                 yield report_mismatch("resumed step size", actual, ranks=lr, alone=expected.lr)
@@ -216,7 +233,7 @@ def _check_script_resume(ranks: Traces, resumed: Traces) -> Iterator[Finding]:
             if len(actual.state) != len(expected.state) or unequal_tensor_indices(states, eps):
                 yield report_mismatch("resumed state", actual)
                 return
-    if after < len(ranks[0].steps):
+    if saved_at < len(ranks[0].steps):
         yield Finding("resume", "ok", "started again, it resumes as without the stop")
     else:
         yield Finding("resume", "note", "not compared: no update has followed its last save")

@@ -25,7 +25,10 @@ class MismatchDiagnosis(NamedTuple):
 
 LR_CHECK = "step size"
 """The id of the learning rate check, and of its general cause; `--json` output keeps it stable."""
+_MAX_LISTED = 5
 _SHARDING = "let a DistributedSampler or hpctrain.share(loader) divide the data"
+# The keys and the placeholders appear in the output of `--json`. {ranks} is what was seen on the
+# ranks, and {alone} is the reference: one process, or the run without a stop.
 DIAGNOSES = {
     "undivided": MismatchDiagnosis("samples", "forward",
         "every rank goes through all {samples} samples, instead of its own shard",
@@ -149,8 +152,9 @@ def report_mismatch(cause: str, step: StepRecord, line: str = "", **values: Any)
 def _format_message_value(value: Any) -> str:
     if isinstance(value, Sequence) and not isinstance(value, str):
         texts = [_format_message_value(item) for item in value]
-        if len(texts) > 5:
-            texts[4:] = [f"{len(texts) - 4} more"]
+        if len(texts) > _MAX_LISTED:
+            n_shown = _MAX_LISTED - 1
+            texts[n_shown:] = [f"{len(texts) - n_shown} more"]
         if len(texts) < 2:
             return "".join(texts)
         return f"{', '.join(texts[:-1])} and {texts[-1]}"

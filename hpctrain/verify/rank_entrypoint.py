@@ -55,6 +55,7 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
                 "is_short": is_short,
                 "is_tracked": any(module in sys.modules for module in _TRACKING_MODULES),
                 "update_s": min((b - a for a, b in pairwise(recorder.update_times_s)), default=0.0),
+                # The micro-batches per update.
                 "passes": max(len(recorder.trace.steps[0].losses), 1) if n_made else 1,
             }
             (folder / "facts.json").write_text(json.dumps(facts))

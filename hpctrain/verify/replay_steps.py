@@ -49,7 +49,8 @@ class SingleProcessReplayer(ScriptRecorder):
         perturb: bool = False,
         end: Callable[[], None],
     ) -> None:
-        super().__init__(0, 0, keep_values=False, end=end)
+        # The recording decides where epochs and training end, so both limits are unused.
+        super().__init__(steps=0, epoch=0, keep_values=False, end=end)
         self._rank_traces = parts
         self._load_batches = read
         self._first_rank = first
@@ -114,11 +115,13 @@ class SingleProcessReplayer(ScriptRecorder):
         At a model's first call, its recorded initial weights are loaded too.
         """
         if not any(module is model for model in self._models):
-            starts = self._first_rank.initial_weights[len(self._models) :]
+            recorded = self._first_rank.initial_weights
+            model_index = len(self._models)
+            initial = recorded[model_index] if model_index < len(recorded) else {}
             tensors = dict(module.named_parameters()) | dict(module.named_buffers())
             for name, tensor in tensors.items():
-                if starts and name in starts[0]:
-                    self._load_recorded_weight(tensor, starts[0][name])
+                if name in initial:
+                    self._load_recorded_weight(tensor, initial[name])
         now = len(self.trace.steps)
         self._n_forwards += 1
         by_rank = [[p for p in part.passes if p.step == now] for part in self._rank_traces]
@@ -140,12 +143,12 @@ class SingleProcessReplayer(ScriptRecorder):
             reason = "its model inputs differ between one process and several ranks"
             raise UnsupportedScriptError(reason)
         replacements = dict[int, Tensor]()
-        for tensor, *same in zip(tensors, *by_rank, strict=True):
-            if any(t is None for t in same) or _equals_all_tensors(tensor, same):
+        for tensor, *recorded in zip(tensors, *by_rank, strict=True):
+            if any(t is None for t in recorded) or _equals_all_tensors(tensor, recorded):
                 continue
-            if len(same) > 1 and _is_permutation_of(tensor, same):
+            if len(recorded) > 1 and _is_permutation_of(tensor, recorded):
                 continue
-            expected = _concatenate_batches(same)
+            expected = _concatenate_batches(recorded)
             self.trace.n_replaced_inputs += 1
             if tensor.shape == expected.shape:
                 tensor.data.copy_(expected)
@@ -183,7 +186,8 @@ class SingleProcessReplayer(ScriptRecorder):
         groups = optimizer.param_groups
         parameters = trace_recorder.optimizer_parameters(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
-            raise UnsupportedScriptError("its optimizers have other parameters in one process")
+            reason = "its optimizers hold different parameters in one process than on several ranks"
+            raise UnsupportedScriptError(reason)
         self._load_recorded_gradients(parameters, update.gradients)
         self._script_settings = [trace_recorder.param_group_settings(group) for group in groups]
         for group, settings in zip(groups, update.settings, strict=True):
@@ -242,7 +246,7 @@ def _is_permutation_of(tensor: Tensor, others: Sequence[Tensor]) -> bool:
     if tensor.numel() != sum(other.numel() for other in others):
         return False
     combined = torch.cat([other.flatten() for other in others]).to(tensor.device)
-    return torch.equal(tensor.detach().flatten().sort()[0], combined.sort()[0])
+    return torch.equal(tensor.detach().flatten().sort().values, combined.sort().values)
 
 
 def merge_as_micro_batches(ranks: Sequence[TrainingTrace]) -> TrainingTrace:

@@ -41,7 +41,11 @@ _MAX_UPDATES = 400
 """The uninterrupted run ends after this many epochs or updates at the latest."""
 _MIN_TRAINING_S = 4.0
 _MAX_TRAINING_S = 20.0
-"""Seconds of training after which it ends: once three epochs are done, and in any case."""
+"""Seconds of training after which it ends: once `_MIN_EPOCHS` are done, and in any case."""
+_MIN_EPOCHS = 3
+_MIN_UPDATES = 4
+_NOTICE_UPDATES = 2
+"""Rank 0 announces the last update this far ahead, so that all ranks learn of it in time."""
 
 
 @dataclass(frozen=True)
@@ -218,16 +222,16 @@ class ResumeJobRecorder:
 
     def _record_state(self, record: ResumeStepRecord, optimizers: list[Any]) -> None:
         """Add the script's variables, and the optimizers' rates and weights, to a record."""
-        walk = self._snapshot_script_state()
+        collector = self._snapshot_script_state()
         record.epoch = self._manager.position.epoch
         record.line = training_trace.user_code_location()
-        record.state = walk.snapshot
+        record.state = collector.snapshot
         for optimizer in optimizers:
             record.learning_rates += _summarize_values(g.get("lr") for g in optimizer.param_groups)
             for number, parameter in enumerate(optimizer_parameters(optimizer)):
-                name = walk.parameter_names.get(id(parameter), f"parameter {number}")
+                name = collector.parameter_names.get(id(parameter), f"parameter {number}")
                 record.weights += [(name, value) for value in _summarize_values([parameter])]
-                self.trace.half_precision |= parameter.element_size() < 4
+                self.trace.half_precision |= parameter.element_size() < torch.float32.itemsize
 
     def _record_inputs(self, call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Wrap `nn.Module.__call__` to record the inputs of each outermost forward pass."""
@@ -280,11 +284,12 @@ class ResumeJobRecorder:
         file, two steps ahead.
         """
         spent_s = time.monotonic() - self._loop_start_s
-        limit_s = _MIN_TRAINING_S if epoch >= 3 else _MAX_TRAINING_S
-        is_long = spent_s > limit_s and count >= 4
+        limit_s = _MIN_TRAINING_S if epoch >= _MIN_EPOCHS else _MAX_TRAINING_S
+        is_long = spent_s > limit_s and count >= _MIN_UPDATES
+        final_step = count + _NOTICE_UPDATES
         path = self._last_update_file
-        if self._rank == 0 and (is_long or epoch >= _MAX_EPOCHS or count + 2 >= _MAX_UPDATES):
-            training_trace.save_atomic(count + 2, path)
+        if self._rank == 0 and (is_long or epoch >= _MAX_EPOCHS or final_step >= _MAX_UPDATES):
+            training_trace.save_atomic(final_step, path)
         return int(training_trace.load_pickled(path)) if path.exists() else 0
 
 
@@ -297,7 +302,7 @@ def _seed_unseeded_rngs(seed: int) -> None:
     torch.manual_seed(seed)
     random.seed(seed)
     np.random.seed(seed)  # noqa: NPY002 - scripts draw from the global generator
-    seeds = itertools.count(seed << 20)
+    seeds = itertools.count(seed << 20)  # each `seed` gets its own range of 2**20 seeds
 
     def seeded_default_rng(default_rng: Any, seed: Any = None) -> Any:
         return default_rng(next(seeds) if seed is None else seed)

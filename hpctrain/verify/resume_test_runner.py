@@ -18,6 +18,12 @@ JobLauncher = Callable[[Path, dict[str, str]], str]
 """Runs the job in a directory with these environment variables, and returns its last output."""
 _MAX_LOOP_ENDS = 8
 """A resume is tried at the end of this many loops at most, since each costs a launch."""
+_FAST_UPDATE_S = 0.15
+_SLOW_UPDATE_S = 0.8
+_NO_STOP = 0
+"""Stands for the last job, which runs to the end."""
+_SEED_STRIDE = 1000
+"""The distance between the seeds of successive jobs, to which each rank adds its number."""
 
 
 def run_resume_test(
@@ -36,44 +42,49 @@ def run_resume_test(
     """
 
     def run(name: str, chain: str, plan: ResumeJobSettings) -> list[ResumeJobTrace]:
+        """Launch the job `name`. The jobs of one `chain` share a run folder."""
         (folder / name).mkdir()
         training_trace.save_atomic(plan, folder / name / "plan")
         # A later job gets other hashes, as it would on a cluster: sets have another order.
         variables = {RUN_DIR_VAR: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
         output = launch(folder / name, variables)
         files = [folder / name / f"rank-{rank}" for rank in range(ranks)]
+        # The time inf sorts after every real error, so that a real one is reported first.
         missing = ResumeJobTrace(error="it ended early", raised=[(float("inf"), output)])
         return [training_trace.load_pickled(file) if file.exists() else missing for file in files]
 
-    if update_s < 0.15:
+    # The slower the updates are, the shorter the epochs, so that the test stays brief.
+    if update_s < _FAST_UPDATE_S:
         updates_per_epoch = 32
-    elif update_s < 0.8:
+    elif update_s < _SLOW_UPDATE_S:
         updates_per_epoch = max(8, 2 * ranks)
     else:
         updates_per_epoch = max(4, 2 * ranks)
-    plan = ResumeJobSettings(folder / "saved-straight", updates_per_epoch, passes, seed=1000)
-    baseline = run("straight", "straight", plan)
+    plan = ResumeJobSettings(
+        folder / "saved-straight", updates_per_epoch, passes, seed=_SEED_STRIDE
+    )
+    baseline = run("straight", chain="straight", plan=plan)
     if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
         plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
-        baseline = run("whole", "whole", plan)
+        baseline = run("whole", chain="whole", plan=plan)
     total = min(len(job.history) for job in baseline)
     if any(job.error for job in baseline) or total < 2:
         return [report_resume_not_tested(baseline)]
     jobs: list[list[ResumeJobTrace]] = []
     updates = baseline[0].history[:total]
     stops = sorted({*choose_interruption_steps(updates), *_find_loop_ends(updates)})
-    for stop in [*stops, 0]:  # 0 stands for the last job, which runs to the end
+    for stop in [*stops, _NO_STOP]:
         done = sum(len(job[0].history) for job in jobs)
-        if 0 < stop <= done:  # the stop before it had to wait for some updates
+        if stop != _NO_STOP and stop <= done:  # the previous stop was delayed past this one
             continue
-        plan = replace(plan, save_dir=folder / "saved-stopped", seed=1000 * (len(jobs) + 1))
-        last = updates[(stop or total) - 1]
+        plan = replace(plan, save_dir=folder / "saved-stopped", seed=_SEED_STRIDE * (len(jobs) + 1))
+        last = updates[-1] if stop == _NO_STOP else updates[stop - 1]
         if last.ends_loop:  # the job must outlive that update, to write the loop's checkpoint
             plan = replace(plan, stop_after=0, last_update=total - done + 1, last_loop=last.loop)
         else:
             stop_after = max(stop - done, 0)
             plan = replace(plan, stop_after=stop_after, last_update=total - done, last_loop=None)
-        jobs.append(run(f"job-{len(jobs)}", "stopped", plan))
+        jobs.append(run(f"job-{len(jobs)}", chain="stopped", plan=plan))
         findings = compare_resumed_run(baseline, jobs)
         has_failed = findings and findings[-1].level in ("warning", "fault")
         if has_failed or jobs[-1][0].at_stop is None:
@@ -104,8 +115,10 @@ def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     epochs: dict[int, list[int]] = {}
     for number, update in enumerate(updates[:-1], start=1):
         epochs.setdefault(math.ceil(update.epoch), []).append(number)
-    if 2 not in epochs:
+    has_second_epoch = 2 in epochs
+    if not has_second_epoch:
         middle = len(updates) // 2
+        # After an odd number, "every other batch" is out of step if its count restarts.
         if middle % 2 == 0:
             middle += 1
         return [min(middle, len(updates) - 1)]

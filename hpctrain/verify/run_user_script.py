@@ -65,7 +65,8 @@ def run_and_record_script(argv: Sequence[str], recorder: TrainingRecorder, limit
     except UnsupportedScriptError as reason:
         recorder.trace.error = str(reason)
     except BaseException as error:
-        if not (isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)):
+        is_clean_exit = isinstance(error, SystemExit) and error.code in (None, 0, EXIT_STOPPED)
+        if not is_clean_exit:
             _record_script_error(error, recorder)
     recorder.end()
 
@@ -123,6 +124,7 @@ def _exit_on_hang(recorder: TrainingRecorder, limit_s: float) -> None:
     """
     while time.monotonic() - recorder.last_progress_s < limit_s:
         time.sleep(0.5)
-    frame = get_all_thread_stacks()[threading.main_thread().ident or 0][0]
+    main_stack = get_all_thread_stacks()[threading.main_thread().ident or 0]
+    frame = main_stack[0]
     recorder.trace.error = f"it has stood still for {limit_s:g} s at {user_code_location(frame)}"
     recorder.end()

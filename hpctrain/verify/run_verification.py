@@ -20,9 +20,21 @@ from hpctrain.custom_loop.core.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VA
 from hpctrain.doctor.check_result import Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.local_launch import local_mpirun_command
+from hpctrain.verify.shared_names import (
+    CANNOT_COMPARE,
+    FINDINGS_FILE,
+    FIRST_LAUNCH_DIR,
+    OUTPUT_KEY,
+    RESUMED_LAUNCH_DIR,
+)
 
 _EXIT_TIMEOUT_S = 60.0
-_START = ("-m", "hpctrain.verify.start_process")
+_START_ARGUMENTS = ("-m", "hpctrain.verify.start_process")
+_OUTPUT_TAIL_LINES = 30
+_SECOND_EPOCH_UPDATES = 2
+"""The first epoch is cut short, so that this many recorded updates fall into a second one."""
+_RESUMED_UPDATES = 2
+"""The updates that are recorded after the script has resumed from its own checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -80,57 +92,64 @@ def verify_script(
         launch, launcher_env = local_mpirun_command(ranks)
 
         def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
-            command = [*launch, *python, *_START, module, str(where)]
+            command = [*launch, *python, *_START_ARGUMENTS, module, str(where)]
             command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
             # The user's environment wins, as for the hash seed, except for the run directory.
             overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
             return _run_and_capture_output(command, variables | overrides, folder, traces)
 
-        def record(where: str, updates: int, epoch: int, *args: str) -> str:
-            arguments = [updates, epoch, limit_s, *script, *args]
+        def record(where: str, *args: str, updates: int, per_epoch: int) -> str:
+            arguments = [updates, per_epoch, limit_s, *script, *args]
             variables = {RUN_DIR_VAR: str(folder / "run")}
             return run_on_ranks("rank_entrypoint", folder / where, arguments, variables)
 
-        output = record("once", steps, max(steps - 2, 1))
+        first_epoch_updates = max(steps - _SECOND_EPOCH_UPDATES, 1)
+        output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=first_epoch_updates)
         if _read_script_profile(folder).get("is_short"):  # a single epoch must give all updates
-            for subfolder in ("once", "run", "saved"):
+            for subfolder in (FIRST_LAUNCH_DIR, "run", "saved"):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
-            output = record("once", steps, steps)
-        facts = _read_script_profile(folder)
-        findings = [] if facts.get("is_tracked") else [_report_missing_track_call(output)]
+            output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=steps)
+        profile = _read_script_profile(folder)
+        findings = [] if profile.get("is_tracked") else [_report_missing_track_call(output)]
         if ranks > 1:
-            if any((folder / "saved").glob("*")) and (again or not facts.get("is_tracked")):
-                record("again", 2, 2, *again)
-            replay = [*python, *_START, "single_process_baseline", name]
+            has_saved_files = any((folder / "saved").glob("*"))
+            if has_saved_files and (again or not profile.get("is_tracked")):
+                record(
+                    RESUMED_LAUNCH_DIR, *again, updates=_RESUMED_UPDATES, per_epoch=_RESUMED_UPDATES
+                )
+            replay = [*python, *_START_ARGUMENTS, "single_process_baseline", str(folder)]
             replay += [str(ranks), str(limit_s), *script]
-            written = [folder / "found.json"]
+            written = [folder / FINDINGS_FILE]
             replay_output = _run_and_capture_output(replay, environment, folder, written)
             findings = _read_findings(folder, output, replay_output, again=bool(again))
-            if NO_PROCESS_GROUP_TEXT in findings[-1].values.get("said", ""):
+            if NO_PROCESS_GROUP_TEXT in findings[-1].values.get(OUTPUT_KEY, ""):
                 text = f"the script has no process group, so it cannot run on {ranks} ranks"
                 fix = "for a script of one process, use --ranks 1; its resume is rehearsed that way"
-                findings = [Finding("followed", "warning", text, fix)]
+                findings = [Finding(CANNOT_COMPARE, "warning", text, fix)]
                 findings += verify_script(argv, 1, steps, limit_s).findings
-        if facts.get("is_tracked"):
+        if profile.get("is_tracked"):
             from hpctrain.verify.resume_test_runner import run_resume_test
 
             def launch_job(where: Path, variables: dict[str, str]) -> str:
                 return run_on_ranks("resume_test_job", where, [limit_s, *script], variables)
 
-            update_s = facts["update_s"]
-            passes = facts["passes"]
+            update_s = profile["update_s"]
+            passes = profile["passes"]
             findings += run_resume_test(launch_job, folder, ranks, update_s, passes)
     return VerificationReport(" ".join(argv), ranks, tuple(findings))
 
 
 def _read_findings(folder: Path, output: str, replay_output: str, *, again: bool) -> list[Finding]:
     """Read the check results from the subprocess that compared N ranks with a single process."""
-    if not (folder / "found.json").exists():
-        raise BackendError(f"the comparison has failed:\n{output}{replay_output}")
-    findings = [Finding(**fields) for fields in json.loads((folder / "found.json").read_text())]
-    if findings[-1].check == "followed":
-        findings[-1].values.setdefault("said", output)
+    if not (folder / FINDINGS_FILE).exists():
+        raise BackendError(
+            "the process that compares the runs ended without a result. "
+            f"The last output was:\n{output}{replay_output}"
+        )
+    findings = [Finding(**fields) for fields in json.loads((folder / FINDINGS_FILE).read_text())]
+    if findings[-1].check == CANNOT_COMPARE:
+        findings[-1].values.setdefault(OUTPUT_KEY, output)
     elif again and max_severity(findings) != "fault" and findings[-1].check != "resume":
         reason = "with --again the script loads no file that it has saved with torch.save"
         findings.append(Finding("resume", "note", f"not compared: {reason}"))
@@ -143,7 +162,7 @@ def _report_missing_track_call(output: str) -> Finding:
     On one rank only resuming from a checkpoint is tested, and that needs this call.
     """
     text = "one rank can only rehearse a resume, and the script has not reached hpctrain.track"
-    return Finding("followed", "warning", text, values={"said": output})
+    return Finding(CANNOT_COMPARE, "warning", text, values={OUTPUT_KEY: output})
 
 
 def _read_script_profile(folder: Path) -> dict[str, Any]:
@@ -151,7 +170,7 @@ def _read_script_profile(folder: Path) -> dict[str, Any]:
 
     Returns an empty dictionary if rank 0 was killed before it wrote them.
     """
-    file = folder / "once" / "facts.json"
+    file = folder / FIRST_LAUNCH_DIR / "facts.json"
     return dict(json.loads(file.read_text())) if file.exists() else {}
 
 
@@ -164,6 +183,7 @@ def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
     else:
         # Use the interpreter that has hpctrain, regardless of PATH.
         python = [sys.executable if program in ("python", "python3") else program]
+        # Options before the script, such as -u, belong to the interpreter.
         while rest and rest[0].startswith("-") and rest[0] != "-m":
             python.append(rest.pop(0))
     if not rest or not Path(python[0]).name.startswith("python"):
@@ -179,7 +199,7 @@ def _split_python_command(argv: Sequence[str]) -> tuple[list[str], list[str]]:
 def _run_and_capture_output(
     command: Sequence[str], environment: dict[str, str], folder: Path, written: Sequence[Path]
 ) -> str:
-    """Run a command and return its last 30 lines of output.
+    """Run a command and return its last lines of output.
 
     It is killed if it does not exit soon after it has written the given files.
     """
@@ -194,4 +214,4 @@ def _run_and_capture_output(
             process.kill()
             process.wait(_EXIT_TIMEOUT_S)
         log.seek(0)
-        return "".join(log.readlines()[-30:])
+        return "".join(log.readlines()[-_OUTPUT_TAIL_LINES:])

@@ -21,12 +21,26 @@ from hpctrain.verify import replay_steps, run_user_script, training_trace
 from hpctrain.verify.check_gradient import VerificationTraces
 from hpctrain.verify.compare_traces import compare_with_single_process
 from hpctrain.verify.replay_steps import SingleProcessReplayer
+from hpctrain.verify.shared_names import (
+    CANNOT_COMPARE,
+    FINDINGS_FILE,
+    FIRST_LAUNCH_DIR,
+    OUTPUT_KEY,
+    RESUMED_LAUNCH_DIR,
+)
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.training_trace import TrainingTrace
 
 ReplayRanks = dict[str, list[int]]
 """Maps the name of each replay to the ranks whose data it uses."""
 _ENDED_EARLY = "it ended early"
+_MAX_ERRORS_SHOWN = 4
+_PERTURBED = "shaken"
+"""The replay of rank 0 with the last bit of the weights changed."""
+_CONCATENATED = "whole"
+"""The replay that takes the batches of all ranks as one batch."""
+_ACCUMULATED = "in turn"
+"""The replay that takes the batches of all ranks as successive micro-batches."""
 
 
 def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
@@ -36,30 +50,35 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     weights changed, which measures rounding errors. The results are written to `folder`.
     """
     all_ranks = [*range(ranks)]
-    recorded = [_read_trace(folder / "once" / f"rank-{rank}") for rank in all_ranks]
-    resumed = [_read_trace(folder / "again" / f"rank-{rank}") for rank in all_ranks]
+    recorded = [_read_trace(folder / FIRST_LAUNCH_DIR / f"rank-{rank}") for rank in all_ranks]
+    resumed = [_read_trace(folder / RESUMED_LAUNCH_DIR / f"rank-{rank}") for rank in all_ranks]
     errors = [f"rank {rank}: {t.error}" for rank, t in enumerate(recorded) if t.error]
     if not errors and not all(t.steps for t in recorded):
         errors = ["no optimizer of torch's makes an update"]
+    # A rank that was killed or hung has usually only suffered from another rank's error.
     secondary = ("ended early", "stood still")
-    errors = [error for error in errors if not any(word in error for word in secondary)] or errors
-    findings = [Finding("followed", "warning", "; ".join(errors[:4]))]
+    primary = [error for error in errors if not any(word in error for word in secondary)]
+    errors = primary or errors
+    findings = [Finding(CANNOT_COMPARE, "warning", "; ".join(errors[:_MAX_ERRORS_SHOWN]))]
     raised = sorted(t for trace in recorded for t in trace.raised)
-    if raised and all(t.raised for t in recorded if t.error not in ("", _ENDED_EARLY)):
+    failed = [trace for trace in recorded if trace.error not in ("", _ENDED_EARLY)]
+    if raised and all(trace.raised for trace in failed):
         text = f"the script itself fails on {ranks} ranks"
         _, earliest_traceback = raised[0]
-        findings = [Finding("followed", "warning", text, values={"said": earliest_traceback})]
+        findings = [
+            Finding(CANNOT_COMPARE, "warning", text, values={OUTPUT_KEY: earliest_traceback})
+        ]
     if not errors:
         parts: ReplayRanks = {f"part-{rank}": [rank] for rank in all_ranks}
-        names = parts | {"shaken": [0], "whole": all_ranks}
+        names = parts | {_PERTURBED: [0], _CONCATENATED: all_ranks}
         *per_rank, perturbed, full = _fork_script_replays(folder, names, limit_s, argv)
         if _count_micro_batches(per_rank[0]) == ranks * _count_micro_batches(recorded[0]):
             # In one process, the script accumulates the batches that the ranks would share.
             per_rank = []
-            [full] = _fork_script_replays(folder, {"in turn": all_ranks}, limit_s, argv)
+            [full] = _fork_script_replays(folder, {_ACCUMULATED: all_ranks}, limit_s, argv)
         runs = VerificationTraces(recorded, per_rank, perturbed, full)
         findings = compare_with_single_process(runs, resumed)
-    (folder / "found.json").write_text(json.dumps([asdict(f) for f in findings]))
+    (folder / FINDINGS_FILE).write_text(json.dumps([asdict(f) for f in findings]))
 
 
 def _count_micro_batches(trace: TrainingTrace) -> int:
@@ -94,7 +113,7 @@ def _replay_script_and_exit(
 ) -> None:
     """Rerun the script in this forked process on the samples that `ranks` had, then exit."""
     scratch = folder / f"of {name}"
-    launch = LauncherInfo("none", 0, 1, 0, False)
+    launch = LauncherInfo("none", rank=0, size=1, local_rank=0, in_batch_job=False)
     os.environ.update(torch_distributed_env.rendezvous_torchrun_env(launch, scratch))
     os.environ[RUN_DIR_VAR] = str(scratch / "run")
 
@@ -105,14 +124,17 @@ def _replay_script_and_exit(
         run_user_script.exit_immediately()
 
     def read_batches() -> list[replay_steps.BatchesByEpoch]:
-        files = [folder / "once" / f"batches-{rank}" for rank in ranks]
+        files = [folder / FIRST_LAUNCH_DIR / f"batches-{rank}" for rank in ranks]
         by_rank = [training_trace.load_pickled(file) for file in files]
-        return [replay_steps.merge_batches_in_step_order(by_rank)] if name == "in turn" else by_rank
+        if name == _ACCUMULATED:
+            return [replay_steps.merge_batches_in_step_order(by_rank)]
+        return by_rank
 
-    traces = {rank: _read_trace(folder / "once" / f"rank-{rank}") for rank in {0, *ranks}}
+    traces = {rank: _read_trace(folder / FIRST_LAUNCH_DIR / f"rank-{rank}") for rank in {0, *ranks}}
     parts = [traces[rank] for rank in ranks]
-    parts = [replay_steps.merge_as_micro_batches(parts)] if name == "in turn" else parts
-    perturb = name == "shaken"
+    if name == _ACCUMULATED:
+        parts = [replay_steps.merge_as_micro_batches(parts)]
+    perturb = name == _PERTURBED
     replayer = SingleProcessReplayer(parts, read_batches, traces[0], perturb=perturb, end=end)
     install_torch_hooks(replayer, scratch)
     run_user_script.run_and_record_script(argv, replayer, limit_s)

@@ -38,7 +38,10 @@ _MAX_NORM_ELEMENTS = 1 << 26
 _MAX_HASHED_ELEMENTS = 1 << 20
 """The maximum number of elements over which a tensor's checksum is computed."""
 _MAX_CONTAINER_ITEMS = 2000
-"""Only the length and this many items of a container are recorded; 16 items inside a dataset."""
+"""Only the length and this many items of a container are recorded."""
+_MAX_DATASET_ITEMS = 16
+"""The same for a container inside a dataset."""
+_MAX_SHOWN_ELEMENTS = 6
 _MAX_DEPTH = 8
 _LIBRARY_ATTRIBUTES = (
     "optimizer", "optimizers", "optim", "lr_scheduler", "scheduler", "scaler", "accelerator",
@@ -90,6 +93,7 @@ def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
         return float("inf")
     if first.numbers is None or np.array_equal(first.numbers, other.numbers):
         return 0.0
+    # The bounds keep the squares finite in float64, and the divisor above 0.
     a, b = (np.clip(value.numbers, -1e150, 1e150) for value in (first, other))
     return float(np.linalg.norm(a - b) / max(np.linalg.norm(a), np.linalg.norm(b), 1e-300))
 
@@ -134,17 +138,18 @@ def _summarize_tensor(tensor: Tensor) -> ValueSummary:
     local = local.coalesce().values() if local.is_sparse else local
     shape = tuple(local.shape)
     if local.numel() and not local.untyped_storage().nbytes():
-        raise ValueError("FSDP has freed it")
+        raise ValueError("the tensor cannot be read, because FSDP has freed its storage")
     flat = (torch.view_as_real(local) if local.is_complex() else local).reshape(-1)
     stride = len(flat) // _SAMPLE_SIZE
+    # An odd stride is never 0, and does not stay in one column of a matrix of even width.
     if stride % 2 == 0:
         stride += 1
     sample = flat[::stride].cpu()
     if not flat.is_floating_point():
         hashed = flat if len(flat) <= _MAX_HASHED_ELEMENTS else sample
         bits = zlib.crc32(hashed.cpu().numpy().tobytes())
-        text = ", ".join(map(str, flat[:6].tolist()))
-        if len(flat) > 6:
+        text = ", ".join(map(str, flat[:_MAX_SHOWN_ELEMENTS].tolist()))
+        if len(flat) > _MAX_SHOWN_ELEMENTS:
             text += ", ..."
         return ValueSummary(f"[{text}]" if shape else text, (shape, bits))
     norm = float(torch.linalg.vector_norm(flat[:_MAX_NORM_ELEMENTS].float()))
@@ -212,13 +217,16 @@ class ScriptStateCollector:
         self._tracked_ids |= {id(part) for obj in modules for part in obj.modules()}
         self._visited: dict[int, Any] = {}
         self._queue: deque[tuple[str, Any, str, OwnerKind, bool, int]] = deque()
+        """The pending arguments of `_visit_object`: (path, obj, owner, kind, tracked, depth)."""
         named: dict[str, Any] = {}
         for name, obj in roots:
-            if not name.rpartition(".")[2].startswith("__"):
+            _, _, unqualified = name.rpartition(".")
+            if not unqualified.startswith("__"):
+                # A prime tells apart two values of the same name: x and x'.
                 while name in named and named[name] is not obj:
                     name += "'"
                 named[name] = obj
-        # As above, a prime tells apart two values of the same name.
+        # A tracked object may have the name of a variable too.
         named_tracked = {}
         for name, obj in tracked.items():
             unique_name = f"{name}'" if name in named else name
@@ -238,6 +246,7 @@ class ScriptStateCollector:
         if isinstance(obj, nn.Parameter) and kind != "object":
             return  # its module or its optimizer has it
         is_generator = isinstance(obj, _RNG_TYPES)
+        # An RNG is summarized below, once, however many variables refer to it.
         value = None if is_generator else summarize_value(obj)
         if value is None:
             if id(obj) in self._visited or depth > _MAX_DEPTH:
@@ -248,14 +257,15 @@ class ScriptStateCollector:
             ids = self._tracked_ids
             tracked |= id(obj) in ids or (inner is not None and id(inner) in ids)
             if not is_generator:
-                for step, part, holder, role in self._iter_children(path, obj, owner, kind):
-                    self._queue.append((path + step, part, holder, role, tracked, depth + 1))
+                for suffix, part, holder, role in self._iter_children(path, obj, owner, kind):
+                    self._queue.append((path + suffix, part, holder, role, tracked, depth + 1))
                 return
             value = summarize_value(obj)
             if kind == "variable":
                 owner = path
                 kind = "generator"
-        if value is not None and not (isinstance(obj, str) and kind != "variable"):
+        is_text_inside_object = isinstance(obj, str) and kind != "variable"
+        if value is not None and not is_text_inside_object:
             is_array = value.numbers is not None and len(value.numbers) > 1
             self.snapshot[path] = SnapshotEntry(value, owner, kind, tracked, is_array)
 
@@ -269,10 +279,14 @@ class ScriptStateCollector:
             yield from ((key, item, owner, kind) for key, item in _iter_container_items(obj, kind))
             return
         if isinstance(obj, FunctionType | MethodType | partial):
-            yield from ((step, part, owner, kind) for step, part in _iter_closure_variables(obj))
+            yield from (
+                (suffix, part, owner, kind) for suffix, part in _iter_closure_variables(obj)
+            )
             return
         if isinstance(obj, type) and _is_user_class(obj):
-            yield from ((f".{n}", v, owner, kind) for n, v in vars(obj).items() if n[:2] != "__")
+            for name, part in vars(obj).items():
+                if not name.startswith("__"):
+                    yield f".{name}", part, owner, kind
         is_ours = type(obj).__module__.startswith("hpctrain.")
         if isinstance(obj, type | ModuleType | logging.Logger) or is_ours:
             return
@@ -283,7 +297,9 @@ class ScriptStateCollector:
             yield from self._iter_module_state(path, obj)
             return
         elif isinstance(obj, torch.optim.Optimizer) and "param_groups" in attributes:
-            yield from ((step, part, path, "object") for step, part in _iter_optimizer_state(obj))
+            yield from (
+                (suffix, part, path, "object") for suffix, part in _iter_optimizer_state(obj)
+            )
             owner = path
             kind = "attribute"
             attributes = {n: v for n, v in attributes.items() if n not in ("state", "param_groups")}
@@ -335,7 +351,7 @@ def _iter_container_items(container: Any, kind: OwnerKind) -> Iterator[tuple[str
     if isinstance(container, set):
         return
     pairs = container.items() if isinstance(container, dict) else enumerate(container)
-    limit = 16 if kind == "data" else _MAX_CONTAINER_ITEMS
+    limit = _MAX_DATASET_ITEMS if kind == "data" else _MAX_CONTAINER_ITEMS
     for number, (key, part) in zip(range(limit), pairs, strict=False):
         label = key if isinstance(key, int | str) else number
         yield f"[{label!r}]", part

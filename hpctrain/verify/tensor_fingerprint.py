@@ -18,7 +18,7 @@ from torch import Tensor
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.loading.nested_batch import iter_leaves
 
-GLOBAL_RNG_STATE = RngState(0, 0)
+GLOBAL_RNG_STATE = RngState(seed=0, rank=0)
 """Saves and restores the global RNGs, which a script uses unless it names a generator."""
 _SKETCH_SIZE = 512
 """The number of elements in a sketch. A smaller tensor is its own sketch."""
@@ -51,7 +51,8 @@ def to_full_tensor(tensor: Tensor) -> Tensor:
 @functools.cache
 def _random_signs(size: int) -> Tensor:
     generator = torch.Generator("cpu").manual_seed(size)
-    return torch.randint(0, 2, (size,), generator=generator, device="cpu").to(torch.int8) * 2 - 1
+    bits = torch.randint(0, 2, (size,), generator=generator, device="cpu").to(torch.int8)
+    return bits * 2 - 1
 
 
 def l2_norm(tensors: Iterable[Tensor]) -> float:

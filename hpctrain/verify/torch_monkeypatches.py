@@ -112,7 +112,7 @@ def _patch_module_call(recorder: ScriptRecorder) -> None:
     def wrap(call: Any, /, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         recorder.trace.lossy |= bool(torch_compat.ddp_comm_hooks(module))
         if type(module).__name__ == "FullyShardedDataParallel":
-            reason = "FSDP1 hides its parameters; take fully_shard, which is FSDP2"
+            reason = "verify cannot read the parameters of FSDP1; use fully_shard, which is FSDP2"
             raise UnsupportedScriptError(reason)
         if (
             recorder.in_forward
@@ -145,7 +145,7 @@ def _disable_dropout(recorder: ScriptRecorder) -> None:
     def wrap_attention(attend: Any, *args: Any, **kwargs: Any) -> Any:
         arguments = dict(zip(_ATTENTION_ARGUMENTS, args, strict=False)) | kwargs
         recorder.on_dropout(bool(arguments.pop("dropout_p", 0.0)))
-        qkv = [arguments.pop(name) for name in _ATTENTION_ARGUMENTS[:3]]
+        qkv = [arguments.pop(name) for name in ("query", "key", "value")]
         return attend(*qkv, **arguments)
 
     for name in ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout"):
@@ -186,6 +186,11 @@ def _patch_seed_functions(recorder: ScriptRecorder) -> None:
     def wrap(key: str, set_seed: Any, *args: Any, **kwargs: Any) -> Any:
         return set_seed(*recorder.on_rng_seed(key, args), **kwargs)
 
-    libraries: Any = ((torch, "manual_seed"), (random, "seed"), (np.random, "seed"))
-    for library, name in (*libraries, (np.random, "default_rng")):
+    functions: Any = (
+        (torch, "manual_seed"),
+        (random, "seed"),
+        (np.random, "seed"),
+        (np.random, "default_rng"),
+    )
+    for library, name in functions:
         monkeypatch(library, name, partial(wrap, f"{library.__name__}.{name}"))

@@ -30,6 +30,7 @@ MAX_EVAL_BATCHES = 2
 _ARITHMETIC_GRAD_FNS = ("DivBackward", "MulBackward", "AddBackward", "SubBackward", "NegBackward")
 _MAX_EPOCH_SAMPLES = 5_000_000
 """The maximum number of sample indices that are recorded for one epoch."""
+_MAX_LOSS_GRAPH_DEPTH = 8
 
 
 class UnsupportedScriptError(BaseException):
@@ -108,7 +109,7 @@ class ScriptRecorder:
             StopIteration: The shortened epoch is over.
         """
         epoch = self._get_or_create_epoch_record(iterator)
-        epoch.ended = True
+        epoch.ended = True  # stays so if StopIteration is raised, here or by `draw`
         if self._should_end_epoch(iterator, epoch):
             if epoch.trains and epoch.batches and not epoch.remaining_indices:
                 n_batches = _MAX_EPOCH_SAMPLES // max(len(epoch.batches[0]), 1)
@@ -149,7 +150,8 @@ class ScriptRecorder:
 
     def _should_end_epoch(self, iterator: Any, epoch: EpochRecord) -> bool:
         n_updates: int = self._n_updates - iterator.first_update
-        if epoch.trains and (n_updates or self._step.losses):
+        has_trained = n_updates > 0 or bool(self._step.losses)
+        if epoch.trains and has_trained:
             return n_updates >= self._steps_per_epoch
         return bool(iterator.n_drawn >= MAX_EVAL_BATCHES)
 
@@ -203,6 +205,7 @@ class ScriptRecorder:
         inputs = [None if t.grad_fn else to_full_tensor(t).clone() for t in tensors]
         if any(t is not None for t in inputs):
             step.inputs.append(tensor_fingerprint.hash_pytree(inputs))
+        # The first input that is not a scalar gives the batch size.
         step.n_rows += next((len(t) for t in tensors if t.ndim), 0)
         rng_state = GLOBAL_RNG_STATE.state()
         record = training_trace.ForwardPassRecord(len(self.trace.steps), inputs, rng_state)
@@ -218,6 +221,7 @@ class ScriptRecorder:
         norm_cls = torch_compat.BatchNormBase
         norms = [m for m in module.modules() if isinstance(m, norm_cls) and m.training]
         self.trace.has_batch_norm |= bool(norms)
+        # hpctrain's own synchronized layers hold a communicator.
         synced = (isinstance(m, nn.SyncBatchNorm) or hasattr(m, "comm") for m in norms)
         self.trace.has_sync_batch_norm |= any(synced)
         initial = self._gather_full_tensors(tensors.values())
@@ -294,6 +298,7 @@ class ScriptRecorder:
 
         Lightning computes the loss inside `step()`, through such a closure.
         """
+        # `args` are those of `step(self, closure)`, so the optimizer comes first.
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is None:
             return self._record_pre_step_state(optimizer)
@@ -408,10 +413,11 @@ def param_group_settings(group: dict[str, Any]) -> dict[str, Any]:
 def _find_loss_divisors(node: Any, depth: int = 0) -> list[float]:
     """Return the constants that divide a loss or its terms, read from its autograd graph."""
     name = type(node).__name__
-    if depth > 8 or not name.startswith(_ARITHMETIC_GRAD_FNS):
+    if depth > _MAX_LOSS_GRAPH_DEPTH or not name.startswith(_ARITHMETIC_GRAD_FNS):
         return []
     inputs = [child for child, _ in node.next_functions]
     divisors = [number for child in inputs for number in _find_loss_divisors(child, depth + 1)]
+    # The second input is the divisor, and a constant has no node in the graph.
     if name.startswith("Div") and not any(inputs[1:]):
         divisor = torch.as_tensor(torch_compat.saved_divisor(node))
         if divisor.numel() == 1:

@@ -20,7 +20,8 @@ from hpctrain.state import State
 _PATHS = sysconfig.get_paths()
 _LIBRARY_PATHS = (
     *{_PATHS[name] for name in ("stdlib", "platstdlib", "purelib", "platlib")},
-    *(str(Path(file).parents[1]) for file in (torch.__file__, __file__)),
+    str(Path(torch.__file__).parents[1]),  # the folder in which torch is installed
+    str(Path(__file__).parents[1]),  # the hpctrain package
     "<",  # code without a file, such as "<frozen runpy>"
 )
 
@@ -108,7 +109,7 @@ class StepRecord:
     gradient: list[Tensor] = field(default_factory=list)
     """The gradients before clipping."""
     early_clipped: list[Tensor] = field(default_factory=list)
-    """The gradients, as they were before it, of a clipping that preceded the last backward pass."""
+    """The unclipped gradients, if the script clipped them before its last backward pass."""
     clipped: list[bool] = field(default_factory=list)
     applied: list[Tensor] = field(default_factory=list)
     """The gradients as the optimizer received them."""

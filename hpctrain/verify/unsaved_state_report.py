@@ -10,6 +10,8 @@ from hpctrain.verify.state_snapshot import SnapshotEntry, StateSnapshot, relativ
 
 _KIND_PRIORITY = ("object", "hook", "generator", "attribute", "variable", "data")
 _MAX_SHOWN = 5
+_MAX_NAMED = 20
+"""A message names this many variables, and gives the values of the first `_MAX_SHOWN`."""
 
 
 class UnrestoredValue(NamedTuple):
@@ -58,6 +60,7 @@ def diff_state_snapshots(
     for path, leaf in resumed.items():
         length = baseline.get(f"{path}.__len__()")
         if leaf.value.exact is None and length is not None:
+            # The message then reads "x is None after the resume, and set without the stop".
             shown_as_set = length._replace(value=length.value._replace(text="set"))
             differences.append(UnrestoredValue(path, shown_as_set, leaf))
     return differences
@@ -81,8 +84,8 @@ def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[Unrestore
 
     by_owner: dict[str, UnrestoredValue] = {}
     for diff in sorted(lost, key=priority):
-        is_single = diff.baseline.kind in ("attribute", "data") and "[" not in diff.path
-        by_owner.setdefault(diff.path if is_single else diff.baseline.owner, diff)
+        is_listed_separately = diff.baseline.kind in ("attribute", "data") and "[" not in diff.path
+        by_owner.setdefault(diff.path if is_listed_separately else diff.baseline.owner, diff)
     return [*by_owner.values()]
 
 
@@ -91,7 +94,7 @@ def format_unrestored_values(lost: list[UnrestoredValue]) -> str:
 
     Each is shown with its value after the resume and its value in uninterrupted training.
     """
-    rest = ", ".join(diff.name for diff in lost[_MAX_SHOWN : 4 * _MAX_SHOWN])
+    rest = ", ".join(diff.name for diff in lost[_MAX_SHOWN:_MAX_NAMED])
     return "; ".join(map(str, lost[:_MAX_SHOWN])) + (f"; {rest} differ too" if rest else "")
 
 
@@ -136,10 +139,10 @@ def _checkpoint_advice_template(lost: UnrestoredValue) -> str:
         return f"add {keyword}={owner} to track(...), and create {owner} before that call"
     if kind == "generator":
         return f"add {keyword}={owner} to track(...), which saves a random generator"
-    inside = lost.path.removeprefix(owner)
-    if inside.startswith("['"):
+    access_path = lost.path.removeprefix(owner)
+    if access_path.startswith("['"):
         return f"add {keyword}={owner} to track(...), which saves a dictionary"
-    if inside.startswith(".") and inside != ".__len__()":
+    if access_path.startswith(".") and access_path != ".__len__()":
         methods = "a state_dict() and a load_state_dict()"
         return f"give the class of {owner} {methods}, and add {keyword}={owner} to track(...)"
     if lost.is_index:

@@ -33,8 +33,11 @@ CPU_FLOPS = 50e9
 GPU_FLOPS = 125e12
 """The assumed speed of a rank: one CPU core, or 40 % of an A100's 16-bit peak."""
 _LAST_BUCKET = 0.1
+"""The share of a transfer that cannot overlap with the backward pass."""
 _NEAR_FACTOR = 4
+"""A forecast counts as "near" on up to this many times the measured number of nodes."""
 _MAX_MATRICES = 100
+"""The assumed number of weight matrices; no more ranks can share their orthogonalization."""
 
 Certainty = Literal["measured", "near", "far", "link as given"]
 
@@ -129,7 +132,7 @@ def iter_forecasts(
 def forecast(
     work: Workload, network: Network | None, method: Method, nodes: int, batch: int
 ) -> ScalingForecast:
-    """Predict the costs of a method on `nodes` nodes, at a global batch size or at 0. Local."""
+    """Predict the costs of a method on `nodes` nodes, at a global batch (0: unknown). Local."""
     run = _configure(method.settings, work.optimizer)
     ranks = work.ranks_per_node
     usable = usable_bytes(work.gpu_bytes)
@@ -139,9 +142,9 @@ def forecast(
         method = method.for_sharded_model(nodes, ranks)
         state = state // ranks
     extra = _extra_bytes(work, network, method, nodes)
-    growth = batch / work.batch if batch else nodes
-    compute_s = work.step_s * growth / nodes
-    steps = work.steps / growth
+    batch_growth = batch / work.batch if batch else nodes
+    compute_s = work.step_s * batch_growth / nodes
+    steps = work.steps / batch_growth
     if work.noise:
         steps *= (work.noise + batch) / (work.noise + work.batch)
     step_s = compute_s
@@ -242,7 +245,10 @@ def mean_period(run: Run, lr_decay: Sequence[float], steps: float) -> float:
     if not rule.has_scheduled_period:
         return rule.period(0.0)
     part_steps = steps / len(lr_decay)
-    periods = [next_period((part + 0.5) * part_steps, lr, 1.0) for part, lr in enumerate(lr_decay)]
+    # Take the period in the middle of each part of the run.
+    periods = [
+        next_period((part + 0.5) * part_steps, lr, lr_peak=1.0) for part, lr in enumerate(lr_decay)
+    ]
     return harmonic_mean(periods)
 
 
@@ -270,6 +276,7 @@ def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> t
         outgoing = work.parameters * method.uplink_bytes(nodes, members, network.group_nodes)
         uplink_s = outgoing / network.uplink.bytes_per_s
         seconds = seconds + uplink_s if method.uses_groups else max(seconds, uplink_s)
+    # The number of messages whose latencies add up in one exchange.
     messages = 2 * (nodes - 1) if method.pattern == "ring" else (nodes + 3) / 2
     return sent, seconds + messages * network.link.latency_s
 
@@ -280,6 +287,7 @@ def _encode_s(work: Workload, method: Method, nodes: int) -> float:
     if method.name == "ortholoco":
         # The operations of `apply_muon_update`, per element and row of a transformer's matrices.
         operations = 14 if work.has_gpus else 10
+        # This estimates a transformer's width, if its depth grows in proportion to it.
         width = math.pow(10 * work.parameters, 1 / 3)
         owners = min(nodes * work.ranks_per_node, _MAX_MATRICES)
         ns += 1e9 * operations * width / owners / (GPU_FLOPS if work.has_gpus else CPU_FLOPS)

@@ -126,7 +126,8 @@ def format_advice(
             yield f"{name} is a research method, and is listed only for comparison"
         elif limit:
             yield f"{name} is not advised on more nodes, because {limit}"
-    dense_bytes = results[0].checkpoint_bytes
+    dense_bytes = results[0].checkpoint_bytes  # dense training is the first method
+    # A checkpoint deserves advice if it exceeds both 100 GB and four dense ones.
     large_bytes = max(10**11, 4 * dense_bytes)
     if any(fc.checkpoint_bytes > large_bytes for fc in chosen):
         yield "checkpoint.compact = true keeps a checkpoint below twice the size of a dense one"

@@ -16,8 +16,9 @@ _SIZE = re.compile(r"(\d{1,6}(?:\.\d{1,9})?)(g|gb|gib)")
 def training_state_bytes(parameters: int, optimizer: str) -> int:
     """Return the size of the float32 weights, gradients and optimizer state. Local, pure."""
     moments = 1 if optimizer == "sgd" else 2
-    vectors = 2 + moments
-    return 4 * vectors * parameters
+    vectors = 2 + moments  # with the weights and the gradients
+    float32_bytes = 4
+    return float32_bytes * vectors * parameters
 
 
 def usable_bytes(gpu_bytes: int) -> float:

@@ -20,11 +20,14 @@ from dataclasses import dataclass, field, replace
 from typing import Literal
 
 OPTIMIZERS = ("adamw", "sgd", "muon")
+_FLOAT32_BYTES = 4
+_SPARSE_ENTRY_BYTES = 4
+"""The bytes of an entry that top-k sends. A method's `wire_bytes` are this times its density."""
 _INT4_BYTES = 0.51
 """The bytes of a 4-bit value, with its share of a block's scale."""
 _ANY_OPTIMIZER = (*OPTIMIZERS, "other")
 _SAME_STEPS = dict.fromkeys(_ANY_OPTIMIZER, 1.0)
-_NODES = 'exchange={scope="node"}'
+_EXCHANGE_WITHIN_NODES = 'exchange={scope="node"}'
 
 
 @dataclass(frozen=True)
@@ -65,10 +68,10 @@ class Method:
         if nodes == 1:
             return self
         if self.has_rounds:  # a round copies the shard
-            return replace(self, node_memory=self.node_memory + 4)
+            return replace(self, node_memory=self.node_memory + _FLOAT32_BYTES)
         # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
         host_ns = self.cpu_ns / ranks_per_node
-        memory = self.node_memory + 8
+        memory = self.node_memory + 2 * _FLOAT32_BYTES
         return replace(self, gpu_ns=host_ns, node_memory=memory, rank_memory=0, uses_groups=False)
 
     def node_bytes(self, nodes: int, ring_members: int) -> float:
@@ -87,18 +90,27 @@ class Method:
         if self.uses_groups:
             groups = math.ceil(nodes / group_nodes)
             return self.node_bytes(groups, groups)
+        # Each node sends equally to all others, and only those outside its group count.
         return group_nodes * sent * (nodes - group_nodes) / (nodes - 1)
 
 
 METHODS = (
-    Method("dense", ("exchange={}", "sync=[]"), "", "ring", 4.0, _SAME_STEPS, cpu_ns=0.9),
+    Method(
+        "dense",
+        ("exchange={}", "sync=[]"),
+        argument="",
+        pattern="ring",
+        wire_bytes=4.0,
+        steps=_SAME_STEPS,
+        cpu_ns=0.9,
+    ),
     Method(
         "bfloat16",
         ('exchange={wire_dtype="bfloat16"}', "sync=[]"),
         'exchange=Dense(wire_dtype="bfloat16")',
-        "ring",
-        2.0,
-        _SAME_STEPS,
+        pattern="ring",
+        wire_bytes=2.0,
+        steps=_SAME_STEPS,
         cpu_ns=2.5,
         gpu_ns=0.01,
         node_memory=2.0,
@@ -108,9 +120,9 @@ METHODS = (
         "int4",
         ('exchange={wire_dtype="int4"}', "sync=[]"),
         'exchange=Dense(wire_dtype="int4")',
-        "slices",
-        _INT4_BYTES,
-        dict.fromkeys(_ANY_OPTIMIZER, 1.02),
+        pattern="slices",
+        wire_bytes=_INT4_BYTES,
+        steps=dict.fromkeys(_ANY_OPTIMIZER, 1.02),
         cpu_ns=6.3,  # from a profile of distilgpt2 under DDP
         gpu_ns=0.11,
         node_memory=8.0,
@@ -121,9 +133,9 @@ METHODS = (
         "topk",
         ('exchange={kind="topk"}', "sync=[]"),
         "exchange=Topk()",
-        "slices",
-        0.01 * 4,
-        {"sgd": 1.0, "adamw": 1.0},
+        pattern="slices",
+        wire_bytes=0.01 * _SPARSE_ENTRY_BYTES,
+        steps={"sgd": 1.0, "adamw": 1.0},
         cpu_ns=5.5,
         gpu_ns=0.15,
         node_memory=16.0,
@@ -134,11 +146,11 @@ METHODS = (
     ),
     Method(
         "ortholoco",
-        (_NODES, 'sync=[{kind="ortholoco"}]'),
+        (_EXCHANGE_WITHIN_NODES, 'sync=[{kind="ortholoco"}]'),
         "sync=[OrthoLoCo()]",
-        "slices",
-        _INT4_BYTES,
-        {"adamw": 1.0},
+        pattern="slices",
+        wire_bytes=_INT4_BYTES,
+        steps={"adamw": 1.0},
         cpu_ns=8.0,
         gpu_ns=0.07,
         node_memory=10.0,
@@ -147,10 +159,10 @@ METHODS = (
     ),
     Method(
         "sparseloco",
-        (_NODES, 'sync=[{kind="sparseloco"}]'),
+        (_EXCHANGE_WITHIN_NODES, 'sync=[{kind="sparseloco"}]'),
         "sync=[SparseLoCo()]",
-        "gather",
-        4 / 64,
+        pattern="gather",
+        wire_bytes=_SPARSE_ENTRY_BYTES / 64,
         cpu_ns=4.0,
         gpu_ns=0.05,
         node_memory=12.0,
@@ -158,11 +170,11 @@ METHODS = (
     ),
     Method(
         "qsparse",
-        (_NODES, 'sync=[{kind="qsparse", every=8, density=0.03}]'),
+        (_EXCHANGE_WITHIN_NODES, 'sync=[{kind="qsparse", every=8, density=0.03}]'),
         "sync=[Qsparse(every=8, density=0.03)]",
-        "gather",
-        0.03 * 4,
-        {"sgd": 1.09},
+        pattern="gather",
+        wire_bytes=0.03 * _SPARSE_ENTRY_BYTES,
+        steps={"sgd": 1.09},
         cpu_ns=4.0,
         gpu_ns=0.05,
         node_memory=12.0,
@@ -170,11 +182,11 @@ METHODS = (
     ),
     Method(
         "leader",
-        (_NODES, 'sync=[{kind="leader", every=32, pull=0.5}]'),
+        (_EXCHANGE_WITHIN_NODES, 'sync=[{kind="leader", every=32, pull=0.5}]'),
         "sync=[Leader(every=32, pull=0.5)]",
-        "broadcast",
-        4.0,
-        {"sgd": 1.34},
+        pattern="broadcast",
+        wire_bytes=4.0,
+        steps={"sgd": 1.34},
         cpu_ns=2.0,
         gpu_ns=0.01,
         node_memory=4.0,

@@ -21,6 +21,7 @@ _UNITS = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _LINK = re.compile(
     r"(\d{1,9}(?:\.\d{1,9})?)([kmgt])(?:bit|bit/s|bps)(?:,(\d{1,9}(?:\.\d{1,9})?)us)?"
 )
+"""Matches "25gbit,2us" as (rate, unit prefix, latency in microseconds)."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +81,7 @@ def load_measured_link(path: Path) -> NetworkLink | None:
         raise
     except MALFORMED_JSON_ERRORS as error:
         raise UsageError(
-            f"{path}: not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"
+            f"{path}: its content is not what `mpirun -n 4 hpctrain doctor --json` prints ({error})"
         ) from None
 
 
@@ -97,6 +98,7 @@ def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
     if more_s <= 0:  # noise on a very fast link
         more_bytes = large
         more_s = seconds[large]
+    # A small all-reduce takes log2(nodes) rounds of one latency each.
     latency_s = seconds[small] / math.ceil(math.log2(nodes))
     ring_bytes = 2 * (nodes - 1) / nodes * more_bytes  # what each node sends in a ring all-reduce
     return NetworkLink(latency_s, ring_bytes / more_s, nodes)

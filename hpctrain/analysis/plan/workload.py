@@ -125,6 +125,8 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
     if times:
         includes_waits = nodes > 1 and lines[0].get("exchange_s") is None
         waits = ", with its communication" if includes_waits else ""
+        # One node would compute the whole global batch. If that is unknown, each node is taken to
+        # add its own samples, so one node needs more steps instead of longer ones.
         step_s = median(times) * (nodes if batch else 1)
         inputs.offer(f"measured in the run{waits}", step_s=step_s)
         inputs.offer(origin, batch=batch)

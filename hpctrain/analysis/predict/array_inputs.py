@@ -63,6 +63,7 @@ def _name_arrays(source: str, trained: Names) -> Names:
         given = [name.strip() for name in source.split(",")]
     members = [name.partition(":")[2] for name in expected]
     if len(given) == 1 and ":" not in source and len(set(members)) == len(members):
+        # One file holds all inputs, under the names that they had in training.
         given *= len(expected)
     if len(given) != len(expected):
         raise UsageError(
@@ -81,6 +82,7 @@ def _check_fit(model: TrainedModel, source: str, array: ChannelArray) -> None:
     takes_any_size = isinstance(model.run.model, CustomModel) or model.run.model.kind == "unet"
     fits = array.shape == spec.input_shape
     if takes_any_size and len(array.shape) == len(spec.input_shape):
+        # Only the normalization must fit: no mean, one for all channels, or one for each.
         fits = len(array.steps.mean) in (0, 1, array.n_channels)
     if not fits or array.dtype.kind not in _ACCEPTED_KINDS[spec.input_dtype]:
         raise DataError(

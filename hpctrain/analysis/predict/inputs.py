@@ -79,11 +79,13 @@ def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
 
 def _read_images(config: ImageFolder, path: Path, size: int) -> Iterator[InputBatch]:
     read = image_folder.make_image_batch_reader(
-        config.side, "none", 0, exif_orientation=config.exif_orientation
+        config.side, augment="none", seed=0, exif_orientation=config.exif_orientation
     )
     files = _iter_image_files(path) if path.is_dir() else iter([str(path)])
     while batch := list(islice(files, size)):
-        images, damaged = read((batch, False), range(len(batch)), 0)
+        is_train = False
+        epoch = 0
+        images, damaged = read((batch, is_train), range(len(batch)), epoch)
         for position, reason in damaged.items():
             warn_user(f"warning: {batch[position]}: {reason}; it gets no prediction")
         names = [os.path.relpath(file, path if path.is_dir() else path.parent) for file in batch]
@@ -147,7 +149,8 @@ def _read_table(
 def _copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]]:
     if missing := [name for name in keep if name not in frame]:
         raise UsageError(
-            f"--keep {missing[0]}: {path} has only {', '.join(list(frame)[:_MAX_LISTED])}"
+            f"--keep {missing[0]}: there is no such column; "
+            f"{path} has only {', '.join(list(frame)[:_MAX_LISTED])}"
         )
     cells = frame[keep].astype(object).where(frame[keep].notna(), "")
     return {name: [*map(str, column)] for name, column in cells.items()}
@@ -156,7 +159,7 @@ def _copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str
 def _find_categories_matched_by_value(
     config: NamedColumns, data: DataDescription, words: dict[str, list[str]]
 ) -> dict[str, list[str]]:
-    """Return, for each column in which training took 01 for 1, the categories that could match."""
+    """Return, for each column whose codes training read as numbers, the matchable categories."""
     if not config.codes_as_numbers:
         return {name: words[name] for name in data.matched_by_value if name in words}
     # Such a run has not noted which columns pandas read as numbers. In those, a category such as
@@ -164,6 +167,7 @@ def _find_categories_matched_by_value(
     matchable = {}
     means = iter(config.mean)
     for name in data.input_columns:
+        # The means follow the inputs: one for each category, or one for a numeric column.
         mean_of = {text: next(means, 1.0) for text in words.get(name, [""])}
         numbers = [*filter(categorical.is_spelled_as_number, mean_of)]
         if name in words and not any(mean_of[text] for text in mean_of.keys() - numbers):
@@ -206,11 +210,12 @@ def _parse_numbers(path: Path, column: Any) -> np.ndarray:
     if not pandas.api.types.is_numeric_dtype(column):
         texts = column.astype(object).fillna("").astype(str).str.strip()
         column = pandas.to_numeric(texts.replace({"True": "1", "False": "0"}), errors="coerce")
-        odd = texts[column.isna() & (texts != "")]
-        if len(odd):
-            hint = tabular.number_format_hint(odd.iloc[0]).rstrip("; ")
+        non_numbers = texts[column.isna() & (texts != "")]
+        if len(non_numbers):
+            hint = tabular.number_format_hint(non_numbers.iloc[0]).rstrip("; ")
             raise DataError(
-                f'{path}: {column.name} holds "{odd.iloc[0][:40]}" in row {odd.index[0]}, and the '
+                f'{path}: {column.name} holds "{non_numbers.iloc[0][:40]}" in row '
+                f"{non_numbers.index[0]}, and the "
                 f"run needs a number. {hint}"
             )
     values_N: np.ndarray = column.to_numpy(np.float64, na_value=np.nan)

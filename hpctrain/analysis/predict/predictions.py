@@ -151,7 +151,8 @@ def _predict(
         if not is_finite_B[position] and position not in batch.unusable:
             raise DataError(f"sample {key}: the model returns inf or NaN; check its values")
     if spec.task == "language" or spec.many_labels:
-        return outputs.argmax(1 if spec.many_labels else -1).numpy(), None
+        class_dim = 1 if spec.many_labels else -1
+        return outputs.argmax(class_dim).numpy(), None
     if outputs.shape[1] == 1:  # the log-odds of the second of two classes
         outputs = torch.cat([torch.zeros_like(outputs), outputs], 1)
     probabilities, classes = outputs.softmax(1).max(1)
@@ -203,8 +204,8 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
         names.append("probability")
     if len(names) != len(columns):
         raise UsageError(
-            f"the model returns {len(columns)} values for {', '.join(names)}; in Python, "
-            "hpctrain.load(RUN) returns the model"
+            f"the model returns {len(columns)} values per sample, which do not match the output "
+            f"columns {', '.join(names)}; in Python, hpctrain.load(RUN) returns the model"
         )
     for column in columns:
         for position in batch.unusable:
@@ -213,6 +214,7 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
     kept = [f"{name}_input" if name in (key, *names) else name for name in batch.kept]
     header: list[str] = []
     for name in (key, *kept, *names):
+        # A repeated name gets its column's number.
         header.append(f"{name}_{len(header)}" if name in header else name)
     rows = zip(batch.keys, *batch.kept.values(), *columns, strict=True)
     return [dict(zip(header, row, strict=True)) for row in rows]
@@ -223,7 +225,7 @@ def _write_csv(file: IO[bytes], model: TrainedModel, results: Iterator[_Result])
         writer = csv.writer(text, lineterminator="\n")
         for number, result in enumerate(results):
             rows = _make_rows(model, result)
-            if not number:
+            if number == 0:
                 writer.writerow(map(escape_csv_cell, rows[0]))
             writer.writerows(map(_format_cell, row.values()) for row in rows)
 

@@ -33,7 +33,8 @@ def render_accounts(runs: Sequence[RunHistory]) -> Iterator[str]:
         if account.attempts and len(runs) <= _MAX_TIME_LINES:
             title = "Attempts and training loss (the bars of steps include the pauses between them)"
             svg = render_time_line(account.attempts, run.steps)
-            yield wrap_in_figure(title, svg, f"{title}; the table below lists the attempts", "", "")
+            alt_text = f"{title}; the table below lists the attempts"
+            yield wrap_in_figure(title, svg, alt_text, numbers="", axis="")
             rows = [_build_row(n, attempt) for n, attempt in enumerate(account.attempts, start=1)]
             yield render_table(_HEADS, rows, f"Attempts of {escape(run.name)}")
         yield "</section>"

@@ -22,6 +22,7 @@ COLORS = 8
 """Number of line colors; the page defines them as --line-0 and so on."""
 _DASHES = ("-", (0, (6, 2)), (0, (2, 1.5)))
 """Line styles of the first 8 lines, the next 8 and the rest: solid, dashed and dotted."""
+_MAX_MARKED_POINTS = 11
 _SMOOTHING_PARTS = 15
 """The moving average spans 1/N of a line, and needs a line of at least 2 N points."""
 # These colors are placeholders, which `_make_inline_svg` replaces with the page's CSS variables.
@@ -113,7 +114,7 @@ def render_chart(
         from matplotlib.figure import Figure
         from matplotlib.ticker import FuncFormatter, LogLocator, MaxNLocator, NullFormatter
     except ImportError:
-        message = "the page needs matplotlib: pip install matplotlib; without it: --no-page"
+        message = "the HTML page needs matplotlib: pip install matplotlib, or pass --no-page"
         raise BackendError(message) from None
     with matplotlib.rc_context({"svg.fonttype": "none", "font.size": 9}):
         figure = Figure(figsize=(width, 2.3), layout="constrained")
@@ -128,8 +129,9 @@ def render_chart(
         if log:
             axes.set_yscale("log", base=log)
             low, high = axes.get_ylim()
-            between = (1, 2, 5) if log == 10 and high < 300 * low else (1,)
-            axes.yaxis.set_major_locator(LogLocator(log, between))
+            # A short decimal axis also gets ticks at 2 and 5 times each power of ten.
+            multiples = (1, 2, 5) if log == 10 and high < 300 * low else (1,)
+            axes.yaxis.set_major_locator(LogLocator(log, multiples))
             axes.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:g}"))
             axes.yaxis.set_minor_formatter(NullFormatter())
         axes.set_xlabel(x_label, color=INK)
@@ -166,7 +168,7 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
         _, _, _, upper = downsample_curve(x, np.where(np.isfinite(high), high, y))
     if (lower < upper).any():
         axes.fill_between(at, lower, upper, color=color, alpha=0.25, linewidth=0, gid="raw")
-    marker = "o" if len(at) < 12 else None
+    marker = "o" if len(at) <= _MAX_MARKED_POINTS else None
     kind = "--" if curve.dashed else _DASHES[min(curve.color // COLORS, len(_DASHES) - 1)]
     style: dict[str, Any] = {"linestyle": kind, "color": color, "linewidth": 1.5}
     axes.plot(at, mean, marker=marker, markersize=3.5, gid="raw", **style)

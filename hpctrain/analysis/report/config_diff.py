@@ -38,7 +38,8 @@ def read_settings_per_restart(run: Path, attempts: Sequence[int]) -> dict[int, S
     configs = _iter_file_versions(run / "config.toml")
     envs = list(_iter_file_versions(run / "env.json"))
     known = {last: _parse_saved_config(path, text) for last, path, text in configs}
-    known = known or {last: _parse_script_options(text) for last, _, text in envs}
+    if not known:  # a custom training loop has no config.toml
+        known = {last: _parse_script_options(text) for last, _, text in envs}
     ranks = {last: _parse_world_size(text) for last, _, text in envs}
     return {
         number: _settings_for_restart(number, known) | _settings_for_restart(number, ranks)
@@ -76,8 +77,8 @@ def _config_key_differs(key: str, configs: Sequence[Settings]) -> bool:
         configured = "seed" in config  # false for a custom training loop
         return configured, None if name == "kind" else config.get(f"{section}.kind")
 
-    having = {method(config) for config in configs if key in config}
-    return any(key not in config and method(config) in having for config in configs)
+    methods_with_key = {method(config) for config in configs if key in config}
+    return any(key not in config and method(config) in methods_with_key for config in configs)
 
 
 def _iter_file_versions(path: Path) -> Iterator[tuple[float, Path, str]]:
@@ -110,9 +111,11 @@ def _parse_saved_config(path: Path, text: str) -> Settings:
         flat = dict(iter_dotted_items(parse_toml(text, str(path))))
     except ConfigError:
         return {}
-    calls = any(isinstance(v, str) and re.match(IMPORT_PATH_RE, v) for v in flat.values())
-    if calls or text.startswith(add_version_header("")):  # the latter has all keys
+    names_code = any(isinstance(v, str) and re.match(IMPORT_PATH_RE, v) for v in flat.values())
+    has_all_keys = text.startswith(add_version_header(""))
+    if names_code or has_all_keys:
         return flat
+    # An empty text stands for the folder's current config.toml.
     run = load_checkpoint_config(path.parent, "" if path.name == "config.toml" else text)
     return flat if run is None else flatten_config(run)
 

@@ -78,7 +78,9 @@ def parse_row_granularity(text: str) -> RowUnit:
     """
     if text in get_args(RowUnit):
         return cast(RowUnit, text)
-    raise UsageError(f'each = "{text}": write {" or ".join(get_args(RowUnit))}')
+    raise UsageError(
+        f'each = "{text}" is not a kind of row; write {" or ".join(get_args(RowUnit))}'
+    )
 
 
 def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
@@ -92,6 +94,7 @@ def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Ro
     keys = differing_config_keys(configs)
     rows = [row for history in histories for row in _build_rows_for_run(history, keys, each)]
     known = {name for row in rows for name, value in row.items() if value is not None}
+    # Keep the columns in their order, without those that are empty in every row.
     names = [name for name in dict.fromkeys(name for row in rows for name in row) if name in known]
     return [{name: row.get(name) for name in names} for row in rows]
 
@@ -145,6 +148,7 @@ def _build_rows_for_run(history: RunHistory, keys: Sequence[str], each: RowUnit)
             name: np.interp(row_steps, steps["step"], steps[name]) for name in _AXIS_COLUMNS
         }
         columns |= {name: steps[name][last] for name in ("lr", "batch_global")}
+        # A loss that was logged late belongs to the last step that it covers.
         row_of = np.searchsorted(row_steps, np.fmin(steps["step"], steps["loss_to_step"]))
         for name in ("loss", "accuracy"):
             columns[f"training_{name}"] = _mean_per_row(steps[name], row_of, len(row_steps))

@@ -33,9 +33,10 @@ _MAX_NOTES = 40
 MAX_CHARTED = 24
 _MAX_ON_ALL_AXES = 4
 """Limits on custom metrics: how many get a chart, and how many get one for each x axis."""
-_LONG_HEAD = 9
+_MAX_HEADING_CHARS = 9
+_MIN_LOG_SPAN = 4
 _EMPTY = np.empty(0)
-_CUSTOM = "own"
+_CUSTOM_COLUMN = "own"
 
 Runs = list[RunHistory]
 SeriesGetter = Callable[[RunHistory], Pair]
@@ -115,7 +116,7 @@ def _wrap_heading(head: str) -> str:
     """Escape a table heading, and break a long one such as "steps to loss 0.1" in two lines."""
     for cut in (" to ", ".", " "):
         first, separator, rest = head.partition(cut)
-        if separator and len(head) > _LONG_HEAD:
+        if separator and len(head) > _MAX_HEADING_CHARS:
             return f"{escape((first + cut).strip())}<br>{escape(rest)}"
     return escape(head)
 
@@ -198,7 +199,7 @@ def _render_charts(
         title = f"{'Validation' if is_held_out else 'Recorded'} {name}"
         source = partial(_custom_metric_columns, name, is_held_out)
         if position < _MAX_ON_ALL_AXES:
-            yield from per_axis(title, _CUSTOM, source)
+            yield from per_axis(title, _CUSTOM_COLUMN, source)
         else:
             pick = partial(_custom_metric_by_step, source)
             yield from _render_figure(title, runs, pick, noisy=True)
@@ -226,13 +227,13 @@ def _custom_metric_columns(name: str, is_held_out: bool, run: RunHistory) -> Col
     """
     if is_held_out:
         unknown = np.full(len(run.evaluations["step"]), np.nan)
-        return run.evaluations | {_CUSTOM: run.evaluations.get(name, unknown)}
-    return run.steps | {_CUSTOM: run.custom_metric_column(name)}
+        return run.evaluations | {_CUSTOM_COLUMN: run.evaluations.get(name, unknown)}
+    return run.steps | {_CUSTOM_COLUMN: run.custom_metric_column(name)}
 
 
 def _custom_metric_by_step(source: ColumnsGetter, run: RunHistory) -> Pair:
     columns = source(run)
-    return columns["step"], columns[_CUSTOM]
+    return columns["step"], columns[_CUSTOM_COLUMN]
 
 
 def _step_series(name: str, factor: float = 1.0) -> SeriesGetter:
@@ -307,9 +308,9 @@ def _render_figure(
 
 
 def _should_offer_log_scale(curves: Sequence[ChartCurve]) -> bool:
-    """Return True if all values are positive and span at least a factor of 4."""
+    """Return True if all values are positive and span at least a factor of `_MIN_LOG_SPAN`."""
     y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
-    return bool(y.min() > 0 and y.max() >= 4 * y.min())
+    return bool(y.min() > 0 and y.max() >= _MIN_LOG_SPAN * y.min())
 
 
 def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
@@ -340,9 +341,10 @@ def _render_batch_size_chart(runs: Runs) -> Iterator[str]:
         solid = [curve for curve in curves if not curve.dashed]
         numbers = _chart_data_table(runs, solid, "steps")
         y = np.concatenate([curve.y[np.isfinite(curve.y)] for curve in curves])
-        wide = bool(y.max() >= 4 * y.min())  # less has no tick on an axis of powers of 2
+        # A narrower range has too few ticks on an axis of powers of 2.
+        wide = bool(y.max() >= _MIN_LOG_SPAN * y.min())
         svg = render_chart(curves, "steps", log=2 if wide else 0)
-        yield wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, "")
+        yield wrap_in_figure(title, svg, _chart_alt_text(runs, solid), numbers, axis="")
 
 
 def _chart_alt_text(runs: Runs, curves: Sequence[ChartCurve]) -> str:

@@ -25,7 +25,7 @@ STEP_FIELDS = (
     "batch_suggested", "loss_from_step", "loss_to_step",
 )  # fmt: skip
 _FIELDS_OF = itemgetter(*STEP_FIELDS)
-_PACK_ROWS = 10_000
+_ROWS_PER_ARRAY = 10_000
 _PART_BYTES = 64 << 20
 """Minimum bytes per process; below that, starting a process costs more than it saves."""
 _MAX_PROCESSES = 4
@@ -109,6 +109,7 @@ def _exit_with_parent() -> None:
 
 def float_or_nan(value: object) -> float:
     """Convert a JSON value to float, or to NaN if it is not a usable number. Local, pure."""
+    # The bound excludes inf, and integers that are too large for a float.
     return float(value) if isinstance(value, int | float) and abs(value) < 1e300 else nan
 
 
@@ -131,7 +132,7 @@ def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
             kind = line.get("kind")
             if kind == "step":
                 rows.append(_extract_step_fields(line))
-                if len(rows) == _PACK_ROWS:
+                if len(rows) == _ROWS_PER_ARRAY:
                     parsed.steps.append(_rows_to_array(rows))
                     rows = []
                 _append_metric_values(parsed.sync_metrics, line, "sync")

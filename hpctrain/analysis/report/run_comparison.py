@@ -16,6 +16,9 @@ from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.units import UNKNOWN, format_bytes, format_duration
 
+_AFTER_KEY_DOT = re.compile(r"(?<=\.)(?=[a-z])")
+_COLUMN_GAP = "  "
+
 
 def format_number(value: float) -> str:
     """Format a number with four significant digits, or in full if it is an integer. Local, pure."""
@@ -50,7 +53,7 @@ def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> s
         names = list(dict.fromkeys(name for h in histories for name in (*h.metrics, *h.recorded)))
         if by.removeprefix("-") not in names:
             available = format_name_list(names) or "no validation or custom metrics"
-            raise UsageError(f"--by {by}: these runs have {available}")
+            raise UsageError(f"--by {by}: there is no such metric; these runs have {available}")
         return by
     has_best = (h.best_checkpoint_metric.removeprefix("-") in h.metrics for h in histories)
     if len(best) == 1 and all(has_best):
@@ -125,11 +128,13 @@ def _run_totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
 def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     """Return table columns with each run's best validation metrics and last user-defined ones."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
+    # The metrics whose better direction is known; a leading "-" means that lower is better.
     ranked = ["-loss", "-rmse", "accuracy", *(h.best_checkpoint_metric for h in histories)]
     columns = {}
     for name in metrics:
         smallest = f"-{name}" in ranked
-        head = f"{'best' if smallest or name in ranked else 'highest'} {name}"
+        is_direction_known = smallest or name in ranked
+        head = f"best {name}" if is_direction_known else f"highest {name}"
         bests = (history.best_metric_value(name, smallest=smallest) for history in histories)
         columns[head] = [format_metric_value(name, value) for value in bests]
     if not metrics:  # only without validation metrics
@@ -164,28 +169,30 @@ def format_text_table(heads: list[str], rows: list[list[str]], width: int | None
         width: The line width in characters; None: that of the terminal.
     """
     width = width or shutil.get_terminal_size().columns
-    by_run = _wrap_table_columns([heads, *rows], width)
-    if "" not in by_run:  # an empty line separates blocks, so this table is a single one
-        return "\n".join(by_run)
+    runs_as_columns = _wrap_table_columns([heads, *rows], width)
+    if "" not in runs_as_columns:  # an empty line separates blocks, so this table is a single one
+        return "\n".join(runs_as_columns)
     columns = dict(zip(heads, zip(*rows, strict=True), strict=True))
     same = {head: cells[0] for head, cells in columns.items() if len(set(cells)) == 1}
     common = [f"{head} {cell}" for head, cell in same.items() if cell != UNKNOWN]
     titled = [_column_with_heading(h, cells) for h, cells in columns.items() if h not in same]
     height = max(map(len, titled))
     padded = [[""] * (height - len(column)) + column for column in titled]
-    by_line = _wrap_table_columns(padded, width)
+    runs_as_rows = _wrap_table_columns(padded, width)
     if common:
-        by_line += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
-    return "\n".join(by_run if len(by_run) <= len(by_line) else by_line)
+        runs_as_rows += ["", *textwrap.wrap(f"all runs: {', '.join(common)}", width)]
+    return "\n".join(runs_as_columns if len(runs_as_columns) <= len(runs_as_rows) else runs_as_rows)
 
 
 def _column_with_heading(head: str, cells: Sequence[str]) -> list[str]:
     """Return a column's cells under its heading, which is wrapped to the column's width."""
-    tokens = re.sub(r"\.(?=[a-z])", ". ", head).split()
+    # A line may break at a space, or after a dot in a key: "lr.base" gives "lr." and "base".
+    tokens = [part for word in head.split() for part in _AFTER_KEY_DOT.split(word)]
     width = max(map(len, [*tokens, *cells]))
     lines = [""]
     for token in tokens:
-        between = "" if lines[-1].endswith(".") or not lines[-1] else " "
+        starts_word = bool(lines[-1]) and not lines[-1].endswith(".")
+        between = " " if starts_word else ""
         if len(lines[-1] + between + token) <= width:
             lines[-1] += between + token
         else:
@@ -202,7 +209,7 @@ def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[st
         count = 1
         while count < len(others) and _table_width([first, *others[: count + 1]]) <= width:
             count += 1
-        shown = ["  ".join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
+        shown = [_COLUMN_GAP.join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
         if lines:
             lines.append("")
         lines += [line for line in shown if line]
@@ -211,4 +218,4 @@ def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[st
 
 
 def _table_width(columns: Sequence[Sequence[str]]) -> int:
-    return sum(len(column[0]) + 2 for column in columns) - 2
+    return sum(len(column[0]) for column in columns) + len(_COLUMN_GAP) * (len(columns) - 1)

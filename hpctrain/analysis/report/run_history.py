@@ -135,6 +135,7 @@ class RunHistory:
         column = np.full(len(self.steps["step"]), nan)
         if name in self.recorded:
             at, values = self.recorded[name]
+            # Without the last step in the search, any later value lands in the last row.
             column[np.searchsorted(self.steps["step"][:-1], at)] = values
         return column
 
@@ -148,6 +149,7 @@ class RunHistory:
         actual = self.steps["batch_global"]
         if self.plan:
             after, sizes = np.array(self.plan).T
+            # Each step takes the size that was chosen last before it.
             planned = sizes[(np.searchsorted(after, steps["step"]) - 1).clip(0)]
             return np.where(steps["step"] > after[0], planned, actual)
         is_fixed = {settings.get("batch.kind") for settings in self.settings.values()} == {"fixed"}
@@ -244,8 +246,8 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
     means = {name: steps[name] for name in SUMMED_FIELDS}
     if not np.isfinite(means["step_s"]).any():  # an older script has only the time of each line
         elapsed = np.diff(steps["time_s"], prepend=nan)
-        same = np.diff(steps["attempt"], prepend=nan) == 0
-        means["step_s"] = np.where(same, elapsed, nan) / np.maximum(weights, 1.0)
+        is_same_attempt = np.diff(steps["attempt"], prepend=nan) == 0
+        means["step_s"] = np.where(is_same_attempt, elapsed, nan) / np.maximum(weights, 1.0)
     sums = {}
     for name in SUMMED_FIELDS:
         added = means[name] * weights
@@ -257,7 +259,7 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
             if stop > start and isfinite(total):
                 estimate = np.nan_to_num(added[start:stop])
                 if not estimate.any():
-                    estimate[-1] = 1.0
+                    estimate[-1] = 1.0  # the last row then gets the whole amount
                 added[start:stop] = estimate / estimate.sum() * (total - before)
                 start = stop
                 before = total
@@ -281,6 +283,7 @@ def _compute_run_totals(sums: Columns, lines: Sequence[Line]) -> dict[str, float
     if last and not totals["step"] > last["step"]:  # unlike <=, this is true for NaN
         totals = {name: float_or_nan(last.get(name)) for name in totals}
     seconds = totals["step_s"]
+    # The first "after_samples" samples are not covered by the total time.
     timed = totals["samples"] - (last.get("after_samples") or 0)
     return totals | {
         "seconds": seconds,
@@ -303,7 +306,7 @@ def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
     """
     at = np.array([float_or_nan(line.get("step")) for line in lines])
     columns: Columns = {"step": at}
-    for axis in POSITION_COLUMNS[1:]:
+    for axis in POSITION_COLUMNS[1:]:  # all but "step"
         logged = np.array([float_or_nan(line.get(axis)) for line in lines])
         if len(steps["step"]):
             interpolated = np.interp(at, steps["step"], steps[axis])

@@ -30,6 +30,9 @@ PART_COLORS = {
 }
 """The number of each part's color on the page."""
 _UNITS_S = {"hours": 3600, "minutes": 60}
+_MIN_UNITS = 5
+"""The axis takes the largest unit of which it spans more than this many."""
+_LABEL_HEIGHT = 0.93
 _BAR_HEIGHT = 0.08
 _MIN_LABELED_SHARE = 0.02
 """The numbers of narrower attempts would overlap."""
@@ -38,7 +41,7 @@ _MIN_LABELED_SHARE = 0.02
 def render_time_line(attempts: Sequence[Attempt], steps: Columns) -> str:
     """Return an inline SVG of at least one attempt, and of the loss in the run's `steps`. Local."""
     edges_s = np.cumsum([0.0, *(attempt.ended_s - attempt.began_s for attempt in attempts)])
-    unit = next((name for name in _UNITS_S if edges_s[-1] > 5 * _UNITS_S[name]), "seconds")
+    unit = next((name for name in _UNITS_S if edges_s[-1] > _MIN_UNITS * _UNITS_S[name]), "seconds")
     unit_s = _UNITS_S.get(unit, 1)
     curves = []
     for attempt, left_s in zip(attempts, edges_s, strict=False):
@@ -63,7 +66,13 @@ def _draw_attempts(attempts: Sequence[Attempt], edges: np.ndarray, unit_s: int, 
         left = edges[index]
         axes.axvline(left, color=INK, linewidth=0.6, linestyle=":")
         if edges[index + 1] - left > _MIN_LABELED_SHARE * edges[-1]:
-            axes.text(left, 0.93, f" {index + 1}", color=INK, transform=axes.get_xaxis_transform())
+            axes.text(
+                left,
+                _LABEL_HEIGHT,
+                f" {index + 1}",
+                color=INK,
+                transform=axes.get_xaxis_transform(),
+            )
         for part, end_s in ends_s.items():
             right = edges[index] + (end_s - attempt.began_s) / unit_s
             color = LINE_COLORS[PART_COLORS[part]]

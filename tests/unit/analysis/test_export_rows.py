@@ -189,5 +189,5 @@ def test_runs_are_compared_by_a_custom_metric(tmp_path):
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.3", "30")
     heads, rows = build_comparison_table(histories, "-f1")
     assert (heads[-3], rows[0][-3]) == ("steps to f1 0.1", "10")
-    with pytest.raises(UsageError, match="--by f2: these runs have f1"):
+    with pytest.raises(UsageError, match="--by f2: there is no such metric; these runs have f1"):
         build_comparison_table(histories, "f2")

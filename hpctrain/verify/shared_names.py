@@ -1,0 +1,14 @@
+"""The names by which the processes of `hpctrain verify` pass on results. Imports no torch."""
+
+# These two appear in the output of `--json`, so their values must stay.
+CANNOT_COMPARE = "followed"
+"""The check id of the warning that the script could not be recorded or replayed."""
+OUTPUT_KEY = "said"
+"""The key in a finding's `values` that holds the script's output or traceback."""
+
+# These lie in the scratch directory.
+FIRST_LAUNCH_DIR = "once"
+"""Holds the ranks' traces of the script's first launch."""
+RESUMED_LAUNCH_DIR = "again"
+"""Holds their traces of a second launch, which may resume from the script's own checkpoint."""
+FINDINGS_FILE = "found.json"
