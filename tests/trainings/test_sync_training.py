@@ -298,7 +298,7 @@ def test_electing_by_training_loss_warns_with_fixed_data_shards(partition, score
     ("change", "message"),
     [
         ({"exchange": {"kind": "dense"}, "sync": RULES["average"]}, "keeps one"),
-        ({"sync": []}, "train apart for ever"),
+        ({"sync": []}, "replicas would never be synchronized"),
         ({"sync": [{"kind": "averag"}]}, 'did you mean "average"'),
         ({"sync": [{"kind": "average", "evry": 3}]}, "unknown key sync.0.evry"),
         ({"sync": [{"kind": "gossip", "matrix": [[0.5, 0.4], [0.5, 0.6]]}]}, "row 0"),
@@ -347,7 +347,7 @@ def test_overlapping_groups_are_refused_before_the_start():
     [
         ([[0, 1], [2]], "no group has rank"),
         ([[0, 1], [2, 3, 4]], "names rank 4"),
-        ([[0, 1], [2, 3]], "never bring rank 0 and rank 2 together"),
+        ([[0, 1], [2, 3]], "never synchronize rank 0 with rank 2"),
     ],
 )
 def test_invalid_groups_are_refused(groups, message, tmp_path):

@@ -143,7 +143,7 @@ def test_two_time_limits_in_a_row_without_progress_end_the_job():
 
 
 @pytest.mark.parametrize("facts", [{"interruption": "preempted"}, {"shows_progress": False}])
-def test_other_stops_without_progress_end_at_the_limit_on_attempts(facts):
+def test_a_preempted_job_or_one_that_reports_no_progress_requeues_until_the_attempt_limit(facts):
     job = Job(counts_all_attempts=False)
     assert [job.fail(**STOP | facts) for _ in range(20)] == ["requeue"] * 19 + ["exit"]
 

@@ -66,7 +66,7 @@ def test_the_average_is_resumed_and_exported(tmp_path):
 
 
 def test_a_moving_average_is_refused_with_several_replicas():
-    with pytest.raises(ConfigError, match=r"train\.average is of one model"):
+    with pytest.raises(ConfigError, match=r"train\.average needs a single model"):
         load_config_from_dict(
             {
                 "data": {"kind": "digits"}, "model": {"kind": "mlp"}, "lr": {"base": 0.1},

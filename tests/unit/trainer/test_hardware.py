@@ -234,7 +234,7 @@ def test_ranks_that_share_a_gpu_beside_an_idle_one_are_refused(monkeypatch, used
     if not idle:
         run_threads(len(used), rank_program, node_of=node_of)
         return
-    with pytest.raises(RankError, match=rf"{idle} of that node .* model.to\(hpctrain.device\(\)\)"):
+    with pytest.raises(RankError, match=rf"{idle} GPU.* idle.* model.to\(hpctrain.device\(\)\)"):
         run_threads(len(used), rank_program, node_of=node_of)
 
 
