@@ -200,7 +200,7 @@ class Evaluate(Table):
 
     def batch_for(self, sample_values: int) -> int:
         """Return the batch size for samples of this many input and target values. Local."""
-        # Only the default shrinks. A size that the user has chosen stays.
+        # Only the default value shrinks, even if it is set explicitly. Any other size stays.
         if self.batch != type(self).model_fields["batch"].default:
             return self.batch
         max_values = 2**26  # 256 MiB in float32

@@ -257,10 +257,10 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
                 "trainer.train(resume_from_checkpoint=track(trainer))"
             )
         loader = kwargs["train_dataloader"]
-        n_accumulated = args.gradient_accumulation_steps
+        n_accumulated: int = args.gradient_accumulation_steps
 
         def is_accumulating() -> bool:  # the Trainer fetches an update's batches at once
-            n_used = tracked.batch - tracked.lookahead.num_held  # `tracked` is assigned below
+            n_used: int = tracked.batch - tracked.lookahead.num_held  # `tracked` is assigned below
             return n_used % n_accumulated != 0
 
         schedule = scheduler = kwargs["lr_scheduler"]

@@ -188,8 +188,8 @@ class StopRequestWatcher:
         self._start_s = process_start_time_s() if start_s is None else start_s
         self._walltime_end_s = math.inf if walltime_s is None else self._start_s + walltime_s
         slurm_end = environment.get("SLURM_JOB_END_TIME", "")
-        is_rank_0 = stop_file is not None
-        known = is_rank_0 and slurm_end.isdigit() and int(slurm_end) > 0
+        has_stop_file = stop_file is not None  # only rank 0 can have one
+        known = has_stop_file and slurm_end.isdigit() and int(slurm_end) > 0
         self._slurm_end_s = float(slurm_end) if known else math.inf
         self._job = environment.get("SLURM_JOB_ID", "")
         self._queried_end_s = math.inf

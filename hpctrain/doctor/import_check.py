@@ -21,7 +21,7 @@ from hpctrain.doctor.system_info import ImportTestResult
 from hpctrain.errors import BackendError
 from hpctrain.transport.gpu_assignment import has_intel_gpu
 
-_TIMEOUT_S = 120.0  # for all imports together, which are slow on a shared file system
+_TIMEOUT_S = 90.0  # for all imports together; it must expire before the default of `--limit`
 _MAX_ERROR_CHARS = 300
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
@@ -157,12 +158,11 @@ def _wait_until_file_visible(path: Path) -> bool:
     """
     deadline_s = time.monotonic() + _VISIBILITY_TIMEOUT_S
     while True:
-        try:
-            os.listdir(path.parent)  # makes NFS refresh its cache from the server
+        with suppress(OSError):
             if path.stat().st_size == _BIG_BYTES:
                 return True
-        except OSError:
-            pass
+        with suppress(OSError):
+            os.listdir(path.parent)  # makes NFS refresh its cache from the server
         if time.monotonic() > deadline_s:
             return False
         time.sleep(0.05)

@@ -89,7 +89,10 @@ class RuleTable(KindConfig):
                     f"schedule must start at epoch 0 and increase; got epochs {epochs}"
                 )
             if any(every < 1 or every != int(every) for _, every in self.schedule):
-                raise ValueError(f"every must be a positive integer; got schedule {self.schedule}")
+                raise ValueError(
+                    "the period in each [epoch, period] pair of schedule must be a positive "
+                    f"integer; got {self.schedule}"
+                )
             if self._differs_from_default("every"):
                 raise ValueError("give every or schedule, not both")
         return self

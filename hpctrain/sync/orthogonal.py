@@ -237,6 +237,6 @@ def orthogonalize(matrix: Tensor) -> None:
     tiny = torch.finfo(matrix.dtype).tiny
     norm = vector_ops.norm(matrix.view(-1)).clamp_min(tiny)
     result = torch.zeros_like(matrix)
-    # Without momentum, and added to zeros, the update is just the orthogonalized matrix.
+    # With beta = 0 and alpha = 1, the result is just the orthogonalized matrix.
     apply_muon_update(result, matrix.div_(norm), beta=0.0, alpha=1.0)
     torch.mul(result, norm / vector_ops.norm(result.view(-1)).clamp_min(tiny), out=matrix)

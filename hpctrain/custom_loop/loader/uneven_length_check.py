@@ -56,6 +56,5 @@ class UnevenLoaderLengthCheck:
         if loader in self._uneven:
             initial_length, shortest, text = self._uneven[loader]
             # The script may have resized the loader since, and `shortest` is then out of date.
-            is_unchanged = loader.length == initial_length
-            if loader.batch >= shortest and is_unchanged:
+            if loader.batch >= shortest and loader.length == initial_length:
                 raise UsageError(f"{text}, so the ranks would wait for each other. {_FIX}")

@@ -291,7 +291,7 @@ def call_dataset_function(
     if isinstance(data, list) and all(isinstance(part, Dataset) for part in data):
         data = tuple(data)  # as random_split returns them
     pair = data if isinstance(data, tuple) and len(data) == 2 else (data, None)
-    # The None that stands for a missing validation set is not checked.
+    # A single dataset is checked without the None that was added above.
     n_given = 2 if isinstance(data, tuple) else 1
     for dataset in pair[:n_given]:
         map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")

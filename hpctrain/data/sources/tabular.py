@@ -255,7 +255,7 @@ def _find_code_columns(
         return codes
     target = frames["train"][targets[0]]
     is_few = target.dtype.kind not in "iuf" or target.nunique() <= _MAX_INT_CLASSES
-    if config.task or config.classes or is_few:
+    if config.task == "classification" or config.classes or is_few:
         codes.append(targets[0])
     return codes
 
@@ -505,14 +505,16 @@ def _raise_mixed_type_column(
     else:
         odd = max(texts[~is_number].unique(), key=len)
         hint = number_format_hint(odd)
-        if is_few and is_number.any() and hint.startswith("Remove"):
+        advises_removing_unit = hint.startswith("Remove")
+        if is_few and is_number.any() and advises_removing_unit:
             hint = ""  # 2A is probably a code, and removing the "unit" A would merge it with 2
         may_be_code = is_few or bool(is_number.any() and is_word.any())
         if may_be_code:
             hint = codes_hint + hint
         problem = f"which is not a number. {hint}"
-        # Only the first row is no number, and no number format explains it.
-        if is_number.iloc[1:].all() and _missing_value_hint(odd) in problem:
+        fits_no_number_format = _missing_value_hint(odd) in problem  # the advice of last resort
+        only_first_row_is_text = is_number.iloc[1:].all()
+        if only_first_row_is_text and fits_no_number_format:
             problem += f"{_UNITS_ROW}; "
     if name not in config.targets:
         problem += f'data.leave_out = ["{name}"] drops this column'

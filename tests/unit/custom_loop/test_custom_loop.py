@@ -142,7 +142,7 @@ def test_a_new_layer_that_only_one_rank_uses_is_averaged():
     np.testing.assert_array_equal(first, second)
 
 
-def test_a_layer_that_is_new_in_a_line_search_is_averaged():
+def test_gradients_of_a_layer_replaced_between_closure_steps_are_averaged():
     inputs, targets = batch(0, slice(None))
 
     def loop(comm=None):

@@ -150,7 +150,7 @@ def test_probe_output_is_parsed() -> None:
     assert result.problems["torch"] == "ImportError: libcuda"
     assert result.problems["horovod"].endswith("boom")
     assert result.problems["mpi"] == "not tried, as horovod failed"
-    assert "120 s" in parse_import_test_output(("mpi",), "", None, "").problems["mpi"]
+    assert "90 s" in parse_import_test_output(("mpi",), "", None, "").problems["mpi"]
 
 
 def test_oversubscribed_cores_are_reported() -> None:

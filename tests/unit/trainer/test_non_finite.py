@@ -85,7 +85,9 @@ def test_a_non_finite_step_fails_and_the_run_resumes_from_its_checkpoint(
     assert train(tmp_path / "run", ranks, "auto", **tables) == uninterrupted
 
 
-def test_a_replica_skips_the_update_and_a_leader_restores_it(tmp_path, monkeypatch):
+def test_leader_sgd_ends_with_finite_weights_after_a_replica_skips_a_non_finite_update(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(f"{__name__}.SPOILED", {4})
     train(tmp_path / "run", 2, exchange={"kind": "none"}, sync=[{"kind": "leader", "every": 3}])
     model = load_file(tmp_path / "run" / "model.safetensors")
