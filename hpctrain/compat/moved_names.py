@@ -333,7 +333,7 @@ class _MovedAttributeLoader(Loader):
         return getattr(self._own_loader, name)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        # importlib reads the loader again, so the module's own one executes its code.
+        # importlib reads `spec.loader` again, so the original loader executes the module's code.
         spec.loader = self._own_loader
         module = ModuleType(spec.name)
         vars(module)["__getattr__"] = partial(import_moved_name, spec.name)
@@ -341,7 +341,7 @@ class _MovedAttributeLoader(Loader):
 
 
 def import_moved_name(module: str, name: str) -> Any:
-    """Return what `module.name` was in an earlier release, or raise `AttributeError`."""
+    """Return the object that `module.name` named in an earlier release; else `AttributeError`."""
     location = MOVED.get(f"{module.removeprefix(_PREFIX)}:{name}")
     if location is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -1,6 +1,6 @@
-"""Finds packages that are older than hpctrain requires, as those of a site's module may be.
+"""Finds packages that are older than hpctrain requires, as in a cluster's environment modules.
 
-It imports none of them, so it also works when they keep the command line from starting.
+This module imports none of those packages, so it works even if they break the command line.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ def describe_outdated_packages() -> str:
     """Return the version, folder and remedy of each outdated requirement; "" for none. Local."""
     lines = []
     for name, minimum in _read_minimum_versions():
-        with suppress(metadata.PackageNotFoundError):  # its import reports a missing package
+        # A missing package is skipped here, because importing it gives a clear error.
+        with suppress(metadata.PackageNotFoundError):
             found = metadata.distribution(name)
             if _version_numbers(found.version) < _version_numbers(minimum):
                 lines.append(

@@ -1,4 +1,4 @@
-"""Keeps the calls of earlier releases working for the two dataclasses whose fields have moved."""
+"""Lets `DataSets` and `SchedulerBashSnippets` (once `Parts`) accept their earlier signatures."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ _Class = TypeVar("_Class", bound=type[Any])
 
 RENAMED_FIELDS_OF_DATA_SETS = {"doubt": "class_error", "question": "hint"}
 """The current name of each field, by its name up to 0.7.0."""
-# Today's fields without those of one entry give the order of a release, newest first.
+# Each entry lists the fields that were inserted after some release, newest release first. Removing
+# them from the current fields gives that release's order of positional arguments.
 _FIELDS_INSERTED_INTO_DATA_SETS = (
     (),
     ("matched_by_value", "warnings"),  # since 0.4.0
@@ -38,7 +39,8 @@ _FIELDS_OF_PARTS = (
 def accept_released_field_orders(cls: _Class) -> _Class:
     """Let `DataSets` take the order and the names that its fields had in any release.
 
-    Wherever two orders first differ, only one has a string or a dictionary, which tells them apart.
+    The order is inferred from the argument types: at the first position where two orders differ,
+    only one of them expects a string or a dictionary.
     """
     init = cls.__init__
     annotations = {field.name: str(field.type) for field in fields(cls)}
@@ -46,12 +48,13 @@ def accept_released_field_orders(cls: _Class) -> _Class:
     def fits(name: str, value: object) -> bool:
         if isinstance(value, str) or annotations[name] == "str":
             return isinstance(value, str) and annotations[name] == "str"
-        # A dictionary in this place is the `found` of 0.1.0.
+        # A dictionary at the position of `processes` is the argument `found` of release 0.1.0.
         return not (name == "processes" and isinstance(value, Mapping))
 
     @functools.wraps(init)
     def init_by_name(self: object, *args: Any, **kwargs: Any) -> None:
-        # The old name wins, because `dataclasses.replace` adds the unchanged value by the new one.
+        # If both names are given, the old name wins, because `dataclasses.replace` also passes the
+        # field's unchanged value under the new name.
         for old, new in RENAMED_FIELDS_OF_DATA_SETS.items():
             if old in kwargs:
                 kwargs[new] = kwargs.pop(old)
@@ -113,7 +116,8 @@ def _takes_parts(cls: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[s
         named = inspect.signature(cls).bind(*args, **kwargs).arguments
     except TypeError:
         return False
-    # Twelve positional arguments fit 0.1.0 and 0.5.0, which have this string in different places.
+    # Twelve positional arguments fit both 0.1.0 and 0.5.0. The position of the string `threads`
+    # distinguishes the two.
     if len(args) == 12 and not kwargs:
         return isinstance(named["threads"], str)
     return True

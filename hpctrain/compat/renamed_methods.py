@@ -44,7 +44,7 @@ RENAMED_IN_SPARSE_COLLECTIVES = {
 }
 
 _ASSIGNED_DURING_TRAINING = ("current", "awaited_bucket_index")
-"""The attributes whose alias must follow later assignments, so that a copy will not do."""
+"""The attributes that change during training, so their alias must be a property and not a copy."""
 
 _Method = TypeVar("_Method")
 
@@ -60,7 +60,7 @@ class AcceptsReleasedNames:
 
 
 def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED) -> _Method:
-    """Give both names to what a configuration's `build` has returned, and return it. Local.
+    """Give a rule, exchange or regularizer both its old and new names, and return it. Local.
 
     This covers a class that only implements a protocol, and attributes that are set on the object.
     """
@@ -75,7 +75,7 @@ def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED)
 
 
 def alias_exchange_names(exchange: _Method) -> _Method:
-    """Do what `alias_renamed_methods` does, for an exchange of any base class. Local."""
+    """Apply `alias_renamed_methods` to an exchange of any base class. Local."""
     cls: Any = type(exchange)
     # "current" is the released name of `awaited_bucket_index`, where -1 means no bucket.
     is_only_on_object = "current" in dir(exchange) and not hasattr(cls, "current")
@@ -107,7 +107,7 @@ def _forward_to_attribute(name: str, default: int) -> property:
 
 
 def _missing_aliases(defined: Container[str], renamed: Mapping[str, str]) -> dict[str, str]:
-    """Return the defined name by the missing one, for each pair of which only one is defined."""
+    """Map each missing name to its defined counterpart, if only one name of a pair is defined."""
     aliases = {}
     for old, new in renamed.items():
         if old in defined and new not in defined:

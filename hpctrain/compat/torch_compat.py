@@ -229,7 +229,8 @@ def nested_schedulers(scheduler: Any) -> list[Any]:
 def schedule_lengths(scheduler: Any) -> list[int]:
     """Return the length or period, in steps, of each of a scheduler's parallel parts.
 
-    It is 0 for a part that declares none, such as a `LambdaLR`, or whose formula is not torch's.
+    The length is 0 for a part that declares no length, such as a `LambdaLR`, and for a part that
+    overrides torch's `get_lr` or `step`.
     """
     if isinstance(scheduler, torch.optim.lr_scheduler.SequentialLR):
         # The sequence ends with its last member, which begins at the last milestone.

@@ -64,10 +64,11 @@ def _cache_folder() -> Path:
     """Return the cache directory for this processor, this numba and these sources."""
     try:
         features = llvm.get_host_cpu_features().flatten()
-    except RuntimeError:  # LLVM does not know them on every platform
+    except RuntimeError:  # LLVM cannot detect the CPU features on every platform
         features = ""
     target = [numba.config.CPU_NAME, numba.config.CPU_FEATURES, llvm.get_host_cpu_name(), features]
     digest = hashlib.sha256(repr([numba.__version__, *target]).encode())
-    for source in sorted(Path(__file__).parent.rglob("*.py")):  # kernels inline their constants
+    # Hash all source files, because kernels inline constants from other modules.
+    for source in sorted(Path(__file__).parent.rglob("*.py")):
         digest.update(source.read_bytes())
     return private_cache_dir(os.environ) / f"kernels-{digest.hexdigest()[:16]}"

@@ -14,7 +14,7 @@ import torch
 _Result = TypeVar("_Result")
 
 MIN_ELEMENTS_PER_THREAD = 1 << 17
-"""Fewest elements that repay waking a thread."""
+"""The minimum number of elements for which another thread saves time."""
 
 
 def map_over_ranges(

@@ -1,7 +1,8 @@
 """Chooses between the numba kernels and their slower fallbacks, and reports a fallback.
 
 Both give bitwise identical results. numba is imported only when a kernel is chosen. Compiled
-kernels are cached outside the installation (`kernel_cache.py`), so that may be read-only.
+kernels are cached outside the installation (`kernel_cache.py`), so the installation may be
+read-only.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class NumbaKernelSpec:
     module: str
     """The module whose import compiles the kernel."""
     min_elements: int
-    """Minimum vector length for the kernel; below it, loading numba is not repaid."""
+    """Minimum vector length for the kernel; below it, loading numba costs more than it saves."""
     cost: str
     """Text for the warning that states how much slower the fallback is."""
 
@@ -83,7 +84,7 @@ def choose_numba_or_numpy(
 ) -> Literal["numpy", "numba"]:
     """Choose between the numba kernel and its NumPy fallback, and compile the kernel. Local.
 
-    The choice is for vectors of at most `n` elements; short ones do not repay the compilation.
+    The choice is for vectors of at most `n` elements; short ones are not worth compiling for.
 
     Raises:
         ConfigError: "numba" is requested and cannot be used.
@@ -98,7 +99,8 @@ def choose_numba_or_numpy(
             f'exchange.kernel = "numba", but {problem}. {REMEDY}; or set kernel = "numpy" (slower) '
             'or "auto"'
         )
-    warnings = _fallbacks.get({})  # outside `warn_on_numba_fallback`, nobody reads them
+    # Outside `warn_on_numba_fallback`, the warning goes to a dictionary that is discarded.
+    warnings = _fallbacks.get({})
     warnings[operation.name] = (
         f"{problem}. The fallback gives the same results but {operation.cost}. {REMEDY}."
     )

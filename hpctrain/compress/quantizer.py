@@ -146,7 +146,7 @@ class Quantizer:
         bound_C = np.zeros(self.n_chunks)
         for message in messages:
             bound_C += self.view_chunk_scales(message)
-        # "Not all below" also catches NaN.
+        # The comparison is negated so that a NaN also counts as an overflow.
         if not (bound_C * self.max_quantization_level < float(np.finfo(np.float32).max)).all():
             return False
         for chunks in self.cache_sized_chunk_ranges():

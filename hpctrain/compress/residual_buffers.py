@@ -65,5 +65,5 @@ class ResidualBuffers(Generic[Vector]):
         for buffer_N in self._buffers:
             if buffer_N is not self.residual_N and buffer_N is not snapshot_N:
                 return buffer_N
-        self._buffers.append(self.residual_N * 0)  # allocates an array or a tensor alike
+        self._buffers.append(self.residual_N * 0)  # works for both arrays and tensors
         return self._buffers[-1]

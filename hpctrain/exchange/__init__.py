@@ -37,4 +37,4 @@ __all__ = [
     "Quantize",
     "Topk",
 ]
-__all__ += ["Quantise"]  # released spellings, which compat/ resolves
+__all__ += ["Quantise"]  # compat/ resolves this spelling of earlier releases

@@ -45,9 +45,12 @@ class Exchange(AcceptsReleasedNames):
     always_has_residual: bool = False
     """If True, `has_residual` need not call `state`, which may copy the residual."""
     adam_rule: AdamRule | None = None
-    """Top-k's rule for Adam, inside whose `paying_overdue_momentum` the optimizer must step."""
+    """The adjustments that top-k makes for Adam (`topk/adam_rule.py`), if they are enabled.
+
+    The optimizer must then step inside the context manager `adam_rule.paying_overdue_momentum`.
+    """
     parameter_without_adam: str = ""
-    """The name of a compressed parameter that Adam does not update, which turns that rule off."""
+    """The name of a compressed parameter that Adam does not update; it disables `adam_rule`."""
     _snapshot: State | None = None
     _renamed_methods = RENAMED_IN_EXCHANGES
 
@@ -60,7 +63,9 @@ class Exchange(AcceptsReleasedNames):
         return -1
 
     def enable_adam_rule(self, positions: Collection[int]) -> None:
-        """Set `adam_rule` if it suits this exchange, before the first step and a resume. Local.
+        """Set `adam_rule` if this exchange supports it. Local.
+
+        Call this before the first step, and before a checkpoint is loaded.
 
         Args:
             positions: The indices of the parameters whose first moment in Adam can be reached.
@@ -95,10 +100,11 @@ class Exchange(AcceptsReleasedNames):
         """
 
     def borrow_gradient(self, position: int, gradient_N: Tensor, scale: float) -> bool:
-        """Take a parameter's gradient where it lies, instead of in the flat vector. Local.
+        """Use a parameter's gradient in place, without copying it to the flat vector. Local.
 
-        It is called after `arm`. The exchange reads `gradient_N` times `scale`, and `apply`
-        replaces it by the sum. The result is False if the caller must copy it after all.
+        Call this after `arm`. The exchange reads `gradient_N` times `scale`, and `apply` overwrites
+        `gradient_N` with the sum over ranks. If the result is False, the exchange has declined, and
+        the caller must copy the gradient to the flat vector.
         """
         return False
 
@@ -136,13 +142,14 @@ class Exchange(AcceptsReleasedNames):
         self.load_state(self.state().times(factor))
 
     def replace_residual(self, state: State) -> None:
-        """Load a result of `state` in which some parameters were rolled back. Local."""
+        """Load a `state()` in which the residuals of some parameters were rolled back. Local."""
         self.load_state(state)
 
     def parameter_state(self, position: int) -> dict[str, slice]:
-        """Return a parameter's slice of each 1-D tensor of `state` that is no residual. Local.
+        """Return a parameter's slice of each 1-D tensor in `state()`, except residuals. Local.
 
-        These are rolled back with its residual if a loop discards the parameter's gradient.
+        If a training loop discards the parameter's gradient, these slices are rolled back together
+        with the parameter's residual.
         """
         return {}
 
@@ -173,7 +180,7 @@ class Exchange(AcceptsReleasedNames):
         snapshot. An existing snapshot is kept.
         """
         if self._snapshot is None:
-            self._snapshot = self.state().times(1.0)  # the product is a copy
+            self._snapshot = self.state().times(1.0)  # multiplying by 1 copies the tensors
 
     def roll_back_residual(self) -> None:
         """Roll the error-feedback state back to its snapshot, after gradients were discarded.
@@ -220,7 +227,8 @@ class Exchange(AcceptsReleasedNames):
 
 def has_residual(exchange: Exchange) -> bool:
     """Return True if the exchange carries an error-feedback residual between steps. Local."""
-    if getattr(exchange, "always_has_residual", False):  # a user's class may have another base
+    # A user's exchange need not derive from `Exchange`, so the attribute may be missing.
+    if getattr(exchange, "always_has_residual", False):
         return True
     # A residual is the state that is saved as pieces of the flat vector.
     return any(placed.pieces for placed in exchange.state().tensors.values())

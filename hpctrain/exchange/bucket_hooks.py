@@ -56,7 +56,7 @@ class ReadyBuckets:
         self._missing = [0] * len(buckets)
         """For each bucket, the number of its parameters that still lack their gradient."""
         self._buckets_of: dict[int, list[int]] = {}
-        """The buckets of each parameter; a large one has several."""
+        """The bucket indices of each parameter; a large parameter spans several buckets."""
         for bucket in buckets:
             for position in bucket.parameters:
                 self._buckets_of.setdefault(position, []).append(bucket.index)
@@ -93,7 +93,7 @@ class ReadyBuckets:
         """
         was_armed = self.armed
         if not was_armed:
-            self.arm()  # forgets which buckets the previous step has started
+            self.arm()  # resets the record of started buckets from the previous step
         self.armed = False
         flat = self._flat
         for position in self._buckets_of:

@@ -24,11 +24,11 @@ two yields is a phase.
 MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
 _MIN_PAUSE_S = 1e-3
-"""The shortest pause between polls during the backward pass, from which each poll takes the GIL."""
+"""The shortest pause between polls during backward, which each poll slows by taking the GIL."""
 
 
 class _Command(Enum):
-    """What the background thread can be asked to do, besides starting a task."""
+    """A request to the background thread, other than starting a task."""
 
     FINISH_TASKS = auto()
     EXIT = auto()
@@ -206,7 +206,7 @@ class BucketPipeline:
         yield from task
 
     def _start_task(self, index: int, task: BucketTask) -> None:
-        # The task's first phase runs right here and may block, so the index is set before it.
+        # The task's first phase runs below and may block, so set the awaited index first.
         self.awaited_bucket_index = self._active[0].index if self._active else index
         self._active.append(_BucketCommunication(index, task))
         self._drop_finished_tasks()

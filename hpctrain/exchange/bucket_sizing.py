@@ -1,15 +1,16 @@
 """The default size of gradient buckets, which follows the model's size and the number of ranks.
 
 A small gradient is cut into eighths, so that its communication overlaps with the backward pass. A
-large one is cut into 24ths, because each bucket costs kernel launches and messages. In between, the
-method's base size holds. With many ranks, buckets grow so that no rank's part becomes tiny.
+large one is cut into 24ths, because each bucket costs kernel launches and messages. In between,
+buckets have a fixed base size that depends on the method and the device. With many ranks, buckets
+grow so that no rank's part becomes tiny.
 
-On a CPU, each compressed bucket takes 2 to 4 ms from the backward pass, whatever its size. A small
-gradient is therefore cut only into thirds for 4 bits. Top-k keeps its base size, since the messages
-of such a bucket take about as long at 1 Gbit/s.
+On a CPU, each compressed bucket adds 2 to 4 ms to the backward pass, whatever its size. The
+quantized all-reduce therefore cuts a small gradient only into thirds. Top-k keeps its base size,
+since sending the messages of such a bucket also takes about 2 to 4 ms at 1 Gbit/s.
 
-Buckets determine the rounding of sums and what top-k selects. A checkpoint therefore stores the
-inputs of this rule and its version, and a change of the rule needs a new version.
+Buckets determine the rounding of sums and the elements that top-k selects. A checkpoint therefore
+stores the inputs of this rule and its version, and a change of the rule needs a new version.
 """
 
 from __future__ import annotations
@@ -31,10 +32,10 @@ _MIN_DENSE_BYTES = 2 * _MIB
 """A half-filled bucket of this size is still all-reduced over a ring."""
 _MIN_GPU_BYTES = 8 * _MIB
 _MAX_BYTES = 256 * _MIB
-"""Limits the temporary memory, and the last transfer, which nothing overlaps with."""
+"""Limits temporary memory, and the last bucket's transfer, which cannot overlap with backward."""
 _MIN_BYTES_PER_RANK = _MIB // 4
 _LINK_BYTES_PER_RANK = 2 * _MIB
-"""What a TCP link buffers. CPUs gain nothing from larger buckets."""
+"""The bytes that a TCP link can buffer. CPUs gain nothing from larger buckets."""
 _RANKS_KEY = "bucket_ranks"
 _GPU_KEY = "buckets_on_gpu"
 _VERSION_KEY = "bucket_version"
@@ -49,7 +50,7 @@ class BucketSizing:
     """
 
     ranks: int | None
-    """The ranks of the largest replica; None for the fixed sizes of releases up to 0.3.0."""
+    """The number of ranks in the largest replica; None selects the fixed sizes used up to 0.3.0."""
     on_gpu: bool
     version: int = 3
     """Version 1, of release 0.4.0, cuts a small gradient into eighths for every method. Up to
@@ -58,7 +59,10 @@ class BucketSizing:
 
     @property
     def allows_topk_leaders(self) -> bool:
-        """False for a run that began with flat top-k, and must resume as it began."""
+        """True if top-k may route its messages through the groups of nodes in `topology.groups`.
+
+        A run that was started before top-k supported such groups must resume without them.
+        """
         return self.version > 2
 
     @classmethod
@@ -113,6 +117,6 @@ class BucketSizing:
 
 
 def without_bucket_sizing(state: State) -> State:
-    """Return a checkpoint state as its exchange gave it, before `BucketSizing.add_to`. Local."""
+    """Return an exchange's checkpoint state without the counters of `BucketSizing`. Local."""
     counters = {k: v for k, v in state.counters.items() if k not in _KEYS}
     return State(state.tensors, counters)

@@ -43,7 +43,7 @@ class ExchangeContext:
     moved: bool = False
     """The value of `may_perturb_parameters`, under its released argument name."""
     run_sizing: BucketSizing | None = None
-    """What the run's buckets are sized for; None stands for the present ranks and device."""
+    """The ranks and device for which buckets are sized; None means the current ones."""
     group: int | None = None
     """The number of this rank's group in `topology.groups`, if the exchange sums inside groups."""
     seed: int = 0
@@ -68,7 +68,9 @@ class ExchangeContext:
         return self.pool.connect(comm, self.flat.device)
 
     def gather_group_levels(self, shard: int | None, index: int) -> list[list[int]]:
-        """Return the `levels` of `plan_hops` between the nodes. Collective over `comm`.
+        """Return the group of each peer node, as the `levels` argument of `plan_hops`.
+
+        The peers are the ranks that send the same shard as this rank. Collective over `comm`.
 
         Args:
             shard: The shard of its node's gradient that this rank sends.
@@ -109,9 +111,10 @@ class ExchangeContext:
         They are the part of the optimizer's update rule that each node or rank runs on its own.
         Local.
 
-        That is all of SGD. For AdamW it is the first moment, never masked; `AdamSecondMoment` holds
-        the second, and the weight decay acts on the parameters. With `gives = "gradient"` it is
-        only error feedback. `parties` is the number of compression groups.
+        For SGD, that part is the whole rule. For AdamW it is the first moment, without momentum
+        masking; `AdamSecondMoment` holds the second moment, and the weight decay acts on the
+        parameters. With `gives = "gradient"` it is only error feedback. `parties` is the number of
+        compression groups.
         """
         from hpctrain.compress.topk.error_feedback import PreTopkUpdateRule
 
@@ -121,7 +124,7 @@ class ExchangeContext:
             return PreTopkUpdateRule(momentum=self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
-        # Every group adds the decay, and their updates are summed.
+        # Every group adds the weight decay and the updates are summed, so each adds only a share.
         weight_decay = sgd.weight_decay / parties
         masking = masking and sgd.momentum > 0.0
         return PreTopkUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

@@ -50,7 +50,7 @@ class CompressionGroups:
             node_sizes = [len(topology.ranks_on_node(node)) for node in range(topology.n_nodes)]
             self.n_shards = min(node_sizes)
         else:
-            self.intra_comm = private.split_by(range(comm.size))  # every rank is alone in it
+            self.intra_comm = private.split_by(range(comm.size))  # one communicator per rank
             self.inter_comm = private
             self.count = comm.size
             self.index = comm.rank

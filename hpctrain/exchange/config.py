@@ -62,9 +62,9 @@ class ExchangeSettings(KindConfig):
     def exact(self) -> bool:
         """True if every rank gets the exact mean gradient of the current step, as with DDP.
 
-        It is there as soon as the exchange's `finish` returns.
+        The gradient is available as soon as the exchange's `finish` returns.
 
-        That includes inf and NaN. `apply` then has nothing to roll back.
+        Any inf or NaN reaches all ranks too, and the exchange's `apply` has nothing to roll back.
         """
         return False
 
@@ -85,7 +85,7 @@ class ExchangeSettings(KindConfig):
 
     @property
     def widens_bfloat16(self) -> bool:
-        """True if bfloat16 gradients travel as float32 although no key asks for that. Local."""
+        """True if bfloat16 gradients are sent as float32 without the user asking for it. Local."""
         return False
 
     def for_bfloat16_model(self) -> ExchangeSettings:
@@ -95,8 +95,8 @@ class ExchangeSettings(KindConfig):
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the subgroups of `comm` that the exchange asks its NCCL reducer for. Local.
 
-        Under `track`, all ranks of the job must create them before any replica's `build`. Those of
-        `ExchangeContext.connect` need not be listed.
+        Under `hpctrain.track`, all ranks of the job must create these subgroups before any replica
+        calls `build`. Subgroups that are passed to `ExchangeContext.connect` need not be listed.
         """
         return ()
 
@@ -253,7 +253,7 @@ class Dense(ExchangeTable):
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
-        """Return one per quantizing node, or one per rank if no replica spans nodes. Local."""
+        """Count one residual per quantizing node, or per rank if no replica spans nodes. Local."""
         if not self.wire_bits:
             return 0
         return n_nodes if n_nodes > n_replicas else n_ranks
@@ -484,7 +484,7 @@ class TopkSettings(Scoped):
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
-        """Return one for each node or rank that selects elements. Local."""
+        """Count one residual for each node or rank that selects elements. Local."""
         return n_nodes if self.hierarchy else n_ranks
 
     def keeps_moments(self, optimizer: OptimizerConfig) -> bool:
@@ -503,12 +503,12 @@ class TopkSettings(Scoped):
         return self.density == 1.0 and self.tune is None
 
     def choose_collective(self, n_senders: int) -> str:
-        """Return the collective that `algorithm` means between so many nodes or groups. Local."""
+        """Return the name of the sparse collective for `n_senders` nodes or groups. Local."""
         if self.algorithm != "auto":
             return self.algorithm
         if not self.feedback:
             return "gather"  # "owner" always keeps a residual
-        # The all-gather sends the least between two, but its volume grows with their number.
+        # The all-gather is cheapest for two senders, but its volume grows with more senders.
         return "gather" if n_senders == 2 else "owner"
 
     def count(self, n: int, density: float) -> int:
@@ -607,7 +607,10 @@ class Topk(TopkSettings):
         )
 
     def with_default_gives(self, gives: Literal["update", "gradient"]) -> Topk:
-        """Return these settings with another default of `gives`, which counts as not set. Local."""
+        """Return these settings with the given `gives`, unless the user has set that key. Local.
+
+        The key is still marked as unset in the result.
+        """
         if "gives" in self.model_fields_set:
             return self
         changed = self.model_copy(update={"gives": gives})
@@ -672,7 +675,8 @@ class Auto(TopkSettings):
             dense = self._to_dense_config(context.optimiser.kind)
             began_before_0_4 = context.bucket_sizing.ranks is None
             if began_before_0_4 and self.bucket_mib == 16.0:
-                # Releases up to 0.3.0 saved top-k's default, but used that of the dense all-reduce.
+                # Releases up to 0.3.0 saved top-k's default bucket size in the configuration, but
+                # used the default size of the dense all-reduce.
                 dense = dense.model_copy(update={"bucket_mib": None})
             return dense.build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
@@ -702,7 +706,7 @@ class Auto(TopkSettings):
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
-        """Return the residuals of the method that this optimizer gets. Local."""
+        """Count the residuals of the method that "auto" chooses for this optimizer. Local."""
         if self.uses_dense_allreduce(optimizer):
             return Dense(wire_dtype="auto").count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
         return super().count_residuals(optimizer, n_replicas, n_nodes, n_ranks)
@@ -756,7 +760,7 @@ class PowerSgd(ExchangeTable):
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
-        """Return one per rank. Local."""
+        """Count one residual per rank. Local."""
         return n_ranks
 
     def build(self, context: ExchangeContext) -> Exchange:
@@ -802,7 +806,7 @@ class Quantize(ExchangeTable):
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
     ) -> int:
-        """Return one per rank. Local."""
+        """Count one residual per rank. Local."""
         return n_ranks
 
     def build(self, context: ExchangeContext) -> Exchange:

@@ -7,7 +7,7 @@ a reducer (`transport/dense_reducer.py`), which sums it with Horovod, MPI or NCC
 all-reduce, each of P ranks sends 2(P-1)/P times the gradient per step. Whether Horovod and MPI use
 a ring is decided in `transport/openmpi_tuning.py`; NCCL chooses by itself.
 
-Buckets start in an agreed order, whichever of them becomes ready first, so every rank issues the
+Buckets start in an agreed order, regardless of which becomes ready first, so every rank issues the
 same sequence of collectives and the sums are bitwise reproducible. A bucket whose parameters
 received no gradient (an unused parameter, a rank without samples) starts in `finish` with zeros. A
 parameter larger than a bucket is all-reduced in parts. No memory is needed beyond the reducer's
@@ -74,7 +74,7 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
     averages = False
     if reducer and reducer.name == "nccl":
         nccl = cast("GpuReducer", reducer)
-        # A script's sum has yet to be divided, which NCCL can do within the all-reduce.
+        # In a custom loop the sum must still be averaged, which NCCL can do within the all-reduce.
         averages = context.divisor is not None and not scatter
         nccl.averages = averages
         bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
@@ -183,7 +183,7 @@ class DenseExchange(Exchange):
         number = self._reducer.awaited_bucket_index
         if self._residual or number < 0:
             return number
-        # This reducer numbers the buckets by their turn; see `_start_bucket_allreduce`.
+        # This reducer numbers the buckets in starting order; see `_start_bucket_allreduce`.
         return self._bucket_hooks.order[number]
 
     def arm(self, lr: float = 1.0) -> None:
@@ -209,10 +209,10 @@ class DenseExchange(Exchange):
         return finite
 
     def finish_on_gpu(self) -> torch.Tensor:
-        """Do what `finish` does without waiting for the GPU, if `has_gpu_residual`. Collective.
+        """Complete the all-reduces like `finish`, but without waiting for the GPU. Collective.
 
-        The caller continues with `apply(keep=True)`. After inf or NaN, the GPU keeps the earlier
-        residual by itself.
+        This requires `has_gpu_residual(self)`. The caller continues with `apply(keep=True)`. If the
+        sum contains inf or NaN, an operation on the GPU keeps the previous residual.
 
         Returns:
             A bool scalar on the GPU, True if the sum is finite; identical on all ranks.
@@ -223,9 +223,10 @@ class DenseExchange(Exchange):
         checked_N = self._flat.grads_P
         stride = self._residual.elements_per_scale
         if stride > 1:
-            # Only a scale can carry inf or NaN, and it spoils all of its elements.
+            # In 4 bits, only a chunk's scale can be inf or NaN, and the whole chunk then decodes as
+            # non-finite. Checking one element per chunk is therefore enough.
             checked_N = torch.cat([bucket[::stride] for bucket in self._bucket_grads])
-        # Any inf or NaN shows in the minimum or the maximum, and these need no mask of N elements.
+        # Any inf or NaN shows in the minimum or maximum, which avoids allocating a boolean mask.
         finite = torch.stack(torch.aminmax(checked_N)).isfinite().all()
         self._residual.drop_errors_unless(finite)
 
@@ -309,7 +310,7 @@ class DenseExchange(Exchange):
             self._reducer.close()
 
     def _complete_sums(self) -> None:
-        """Start the buckets that the backward pass has left, and wait for all sums."""
+        """Start the buckets that the backward pass did not start, and wait for all sums."""
         self._bucket_hooks.finish()
         if self._reducer is not None:
             self._reducer.wait_for_all_buckets()
@@ -326,7 +327,7 @@ class DenseExchange(Exchange):
             # The reducer must find this bucket's part of the residual.
             number = index
         else:
-            # Other reducers know the buckets only by their turn in this step.
+            # Other reducers number the buckets in the order in which they start in this step.
             number = self._bucket_hooks.n_started
         self._reducer.start_bucket_reduce(number, self._bucket_grads[index])
 

@@ -12,7 +12,8 @@ Both directions are quantized, and all ranks end with bitwise identical gradient
 the sum of e over ranks, plus g, equals the previous e plus the gradients. On a single node, and
 with `optimizer.sharded`, every rank acts as a node; with the latter, S stays with its owner and is
 not rounded. With `topology.groups`, a slice is summed inside each group of nodes on its way to the
-owner, and its leader there keeps the error of that sum (`transport/multi_leader/`).
+owner, and the node that computes this partial sum (the slice's leader) keeps its rounding error
+(`transport/multi_leader/`).
 
 A node sends 2 (N-1)/N times the quantized gradient. Memory: two floats per element of a rank's
 part, and two quantized copies of it. A GPU gradient passes through host memory.
@@ -101,7 +102,8 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         """
         self._next_N = self._unused_residual_buffer()
         if self._tuner:
-            self._bits = self._next_bits or self._tuner.next_bit_width()  # first call is local
+            # The tuner's first call does not communicate, so it is safe inside backward.
+            self._bits = self._next_bits or self._tuner.next_bit_width()
 
     def choose_next_step_bits(self) -> None:
         """Choose whether the next step's gradients are sent in 16 or in 4 bits. Collective.
@@ -125,7 +127,10 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         return CHUNK if self._bits == 4 else 1
 
     def drop_errors_unless(self, finite: Tensor) -> None:
-        """Make `commit_residual` change nothing if a bool scalar on the device is False. Local."""
+        """Discard this step's rounding errors if the bool scalar `finite` is False. Local.
+
+        `commit_residual` then leaves the residual unchanged. The host does not wait for the device.
+        """
         torch.where(finite, self._next_N, self.residual_N, out=self._next_N)
 
     def commit_residual(self, unreached: Sequence[slice]) -> None:

@@ -37,7 +37,10 @@ from hpctrain.transport.communicator_base import time_communication
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 
 _DIVISOR_TIMEOUT_S = 0.002
-"""Seconds that starting a bucket waits for the divisor before it lets backward continue."""
+"""Seconds that a bucket waits for the ranks to agree on the number to divide gradients by.
+
+After this time, the bucket is deferred and the backward pass continues.
+"""
 
 
 class GpuQuantizedReducer(QuantizationResidual):
@@ -227,7 +230,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         return outgoing_PB.shape[1], part_PN.nbytes
 
     def _finish_last_bucket(self) -> None:
-        """All-gather and decode the sums of the bucket that no other follows. Collective."""
+        """All-gather and decode the sums of the last bucket in the pipeline. Collective."""
         if self._summed:
             sum_1B, bucket = self._summed
             sums_PB = self._links.all_gather(sum_1B, inside=False)

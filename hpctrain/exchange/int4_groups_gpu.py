@@ -1,4 +1,8 @@
-"""The quantized all-reduce between nodes over NCCL, with multi-leader groups."""
+"""The quantized all-reduce over NCCL between nodes that are divided into groups.
+
+The gradient is cut into one slice per node. In each group, one node (the slice's leader) sums the
+group's copies of a slice. One of these leaders (the slice's owner) then sums over the groups.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,8 @@ class GpuGroupRoutes:
         """
         own = self._own_among_led
         led_L = self._inner.led_L
-        outgoing_PB[self._node].zero_()  # that row of the errors holds it unrounded
+        # This node's own slice is already in `error_PN`, unrounded, and must not count twice.
+        outgoing_PB[self._node].zero_()
         # Sum the L slices that this node leads over the M members of its group.
         received = self._inner.send_to_leaders(outgoing_PB)
         summands_LMN = error_PN.new_empty(

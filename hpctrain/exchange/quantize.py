@@ -143,9 +143,9 @@ class QuantizeExchange(CompressedExchange):
         self._quantized.unpack(self._total, self._flat.grads_P)
         self._dense.unpack(self._dense_buffer[HEADER:], self._flat.grads_P)
         if self._config.feedback:
-            # `finish` has left the rounding error in the accumulator, so the two change roles.
+            # `finish` has left the rounding error in the accumulator, which becomes the residual.
             self._acc, self._residual = self._residual, self._acc
-            for position in unreached:  # these keep their previous residual
+            for position in unreached:  # unused parameters keep their previous residual
                 if position in self._packed_slices:
                     region = self._packed_slices[position]
                     self._residual[region] = self._acc[region]
@@ -153,7 +153,7 @@ class QuantizeExchange(CompressedExchange):
         return unreached
 
     def load_state(self, state: State) -> None:
-        """Restore the state. A run from before release 0.4.0 keeps the stream of seed 0. Local."""
+        """Restore the state. A run from before release 0.4.0 keeps rounding with seed 0. Local."""
         self._seed = int(state.counters.get("seed") or 0)
         super().load_state(state)
 

@@ -87,7 +87,8 @@ class ResidualClipping:
             self.exchange.scale_residual(factor / usual)
             self._usual_factor = _OUTLIER_RATIO * usual
         else:
-            self._usual_factor = factor if factor < 1.0 else 1.0  # also for NaN, of a zero gradient
+            # A zero gradient gives a NaN factor, which this comparison also replaces by 1.
+            self._usual_factor = factor if factor < 1.0 else 1.0
 
     def _scale_on_gpu(self, exchange: DenseExchange, factor: Tensor) -> None:
         """Apply the rule of `_scale_on_host` without reading the factor."""

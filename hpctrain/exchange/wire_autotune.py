@@ -127,7 +127,7 @@ class WireDtypeTuner:
     def _time_round(self, timings: dict[int, list[float]]) -> Generator[int, float, np.ndarray]:
         """Add one step's time for each bit width, and return the slowest rank's medians.
 
-        A round that a profile has distorted on any rank is repeated. Collective.
+        A round that a profiler has distorted on any rank is repeated. Collective.
         """
         while True:
             is_distorted = False

@@ -18,4 +18,5 @@ from __future__ import annotations
 from hpctrain.optimizer.config import AdamW, CustomOptimizer, OptimizerConfig, Sgd
 
 __all__ = ["AdamW", "CustomOptimizer", "OptimizerConfig", "Sgd"]
-__all__ += ["CustomOptimiser", "OptimiserConfig"]  # released spellings, which compat/ resolves
+# compat/ resolves these spellings of earlier releases.
+__all__ += ["CustomOptimiser", "OptimiserConfig"]

@@ -19,7 +19,9 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 
 _GroupKey = tuple[float, float, float]
-"""The values that a kernel group shares: weight decay, missed updates and missed samples."""
+"""The values shared by the parameters of one fused AdamW call: the weight decay, and the numbers of
+updates and of samples in which they received no gradient.
+"""
 
 
 class AdamWOptimizer(Optimizer):
@@ -88,7 +90,8 @@ class AdamWOptimizer(Optimizer):
     def _state_slices(self) -> dict[int, slice]:
         """The slice of the optimizer state for each parameter that is updated whole, by index.
 
-        It is cached, since top-k asks in every step and the search is quadratic with groups.
+        The result is cached, since top-k needs it in every step, and computing it takes quadratic
+        time with parameter groups.
         """
         slices = {}
         for position, region in enumerate(self._flat.slices):

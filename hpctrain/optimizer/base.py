@@ -239,7 +239,7 @@ class Optimizer(ABC):
             updates, samples = (float(state.counters.get(n) or 0) for n in ("steps", "samples"))
         self._missed[:] = 0 if missed is None else missed.tensor.numpy()
         self._updates = round(updates)
-        if not samples and self._half_life_batch:  # it was saved without half_life_batch
+        if not samples and self._half_life_batch:  # the state was saved without half_life_batch
             samples = updates * self._half_life_batch
         self._samples = round(samples)
 
@@ -247,7 +247,7 @@ class Optimizer(ABC):
 class NoOpOptimizer:
     """An optimizer that does nothing, for when gradient communication also updates the weights.
 
-    Top-k sparsification, for example, applies SGD or AdamW before it selects what to send.
+    Top-k sparsification, for example, applies SGD or AdamW before it selects the elements to send.
     """
 
     vectors: ClassVar[dict[str, Tensor]] = {}

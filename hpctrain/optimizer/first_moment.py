@@ -19,10 +19,11 @@ class FirstMoment(NamedTuple):
 
 
 def find_first_moments(optimizer: torch.optim.Optimizer) -> dict[Tensor, FirstMoment]:
-    """Return the first moment of each parameter, or nothing unless the step is Adam's. Local."""
+    """Return each parameter's first moment; {} unless `step` is that of Adam or AdamW. Local."""
     # A subclass with a step of its own may clip the gradient first, or use the moment differently.
     known = [inspect.unwrap(cls.step) for cls in (torch.optim.Adam, torch.optim.AdamW)]
-    step = getattr(type(optimizer), "step", None)  # a wrapper may forward it by `__getattr__`
+    # A wrapper class may lack `step`, and forward the call through `__getattr__`.
+    step = getattr(type(optimizer), "step", None)
     if step is None or inspect.unwrap(step) not in known:
         return {}
     moments = {}

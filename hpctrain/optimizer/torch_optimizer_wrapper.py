@@ -24,9 +24,9 @@ from hpctrain.state import Counter, Placed, State
 _PLACEHOLDER_LR = 1e-3
 """The learning rate at construction; every step overrides it, but some classes reject 0."""
 _AS_PAIRS = " as pairs"
-"""Ends the key of a complex128 state tensor, which safetensors can only store as real pairs."""
+"""The key suffix of a complex128 state tensor, which safetensors can only store as real pairs."""
 _WEIGHT_COPIES = "weight copies"
-"""The part of the state that holds master weights from outside `optimizer.state`."""
+"""The checkpoint key prefix of the weight copies that are kept outside `optimizer.state`."""
 
 
 def build_torch_optimizer(
@@ -71,7 +71,8 @@ def build_torch_optimizer(
 class TorchOptimizerWrapper(Optimizer):
     """Wraps a `torch.optim.Optimizer` in the `Optimizer` interface.
 
-    Its state is not in flat vectors, so [[sync]] methods change only its copies of the weights.
+    Its state is not in flat vectors. [[sync]] methods therefore leave that state unchanged, except
+    for copies of the weights, such as master weights.
 
     Args:
         flat: The model.

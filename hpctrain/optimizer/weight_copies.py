@@ -4,8 +4,8 @@
     slow weights:    tensors that resemble the parameters, under a name that Lookahead or a
                      schedule-free optimizer uses
 
-Only the name tells slow weights from initial or averaged ones, which must stay as they are. A Kahan
-compensation is relative to its parameter, and needs no update.
+Only their name distinguishes slow weights from initial or averaged weights, which must stay as they
+are. A Kahan compensation is relative to its parameter, and needs no update.
 
 The search covers an optimizer's state, its parameter groups, its other attributes, and optimizers
 among these. Nothing is remembered between two searches, so a resumed run finds the same copies.
@@ -27,20 +27,22 @@ _TORCH_STATE = re.compile(
     r"step|step_size|momentum_buffer|(max_)?exp_avg(_sq)?|exp_inf|square_avg|grad_avg|acc_delta|"
     r"sum|prev|ax|variance|row_var|col_var"
 )
-"""The keys of torch's own state, which is not read, so that its optimizers cost nothing."""
+"""The state keys of torch's optimizers. They hold no weight copies, so the search skips them."""
 _SLOW_WEIGHTS = re.compile(r"slow|lookahead|cached_param|master|\.[xyz]$", re.IGNORECASE)
 _MIN_OVERLAP = 0.25
-"""The inner product of slow weights with the parameters, over the larger of their squared norms.
-A slow momentum stays far below it, since it has another direction or another size.
+"""The minimum similarity to the parameters for tensors to count as slow weights.
+
+The similarity is the inner product divided by the larger of the two squared norms. A momentum
+buffer with "slow" in its name stays far below this limit, since its direction or size differs.
 """
 _MAX_DEPTH = 8
 
 
 class WeightCopy(NamedTuple):
-    """This rank's shard of a tensor of an optimizer, and the parameter that it stands for."""
+    """This rank's shard of an optimizer's copy of a parameter, together with that parameter."""
 
     path: str
-    """Where the optimizer keeps it, such as "0.state.3.master" for its parameter number 3."""
+    """The copy's location in the optimizer, such as "0.state.3.master" for parameter 3."""
     tensor: Tensor
     parameter: Tensor
     is_master: bool
@@ -50,7 +52,7 @@ class _Found(NamedTuple):
     path: str
     tensor: Tensor
     owner: Tensor | None
-    """The parameter under which the tensor is filed, if any."""
+    """The parameter that is the tensor's key in the optimizer, if there is one."""
 
 
 def is_torch_optimizer(optimizer: object) -> bool:
@@ -60,7 +62,7 @@ def is_torch_optimizer(optimizer: object) -> bool:
 
 @torch.no_grad()
 def find_weight_copies(optimizers: Iterable[Any]) -> list[WeightCopy]:
-    """Return the copies that some optimizers keep. Local; it may wait for the GPU."""
+    """Return the weight copies that the given optimizers keep. Local; it may wait for the GPU."""
     copies: dict[int, WeightCopy] = {}
     for number, optimizer in enumerate(optimizers):
         search = _Search(optimizer, number)
@@ -79,7 +81,8 @@ def find_weight_copies(optimizers: Iterable[Any]) -> list[WeightCopy]:
 def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
     """Move the optimizers' copies by as much as a `with` block moves the parameters. Local.
 
-    Inside the block, each copy holds its distance from the parameter, which takes no more memory.
+    Inside the block, each copy is overwritten with its difference from the parameter, so no extra
+    memory is needed.
     """
     copies = find_weight_copies(optimizers)
     for copy in copies:
@@ -91,7 +94,9 @@ def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
         for copy in copies:
             weight = _weight_beside(copy)
             copy.tensor.add_(weight)
-            if copy.is_master:  # its extra digits may be too large for a weight that has shrunk
+            # A master weight must round to its parameter. If the parameter has shrunk, the old
+            # difference may be too large for that, and the master weight is reset.
+            if copy.is_master:
                 fits = copy.tensor.to(weight.dtype) == weight
                 copy.tensor.copy_(torch.where(fits, copy.tensor, weight))
 
@@ -151,7 +156,7 @@ class _Search:
     def _add(self, tensor: Tensor, path: str, name: str, owner: Tensor | None) -> None:
         if tensor.is_floating_point() and tensor.layout == torch.strided:
             shard = local_shard(tensor)
-            if type(shard) is Tensor:  # and not a quantized moment
+            if type(shard) is Tensor:  # excludes subclasses, such as quantized moments
                 self.families.setdefault(name, []).append(_Found(path, shard, owner))
 
 

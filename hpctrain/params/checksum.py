@@ -46,7 +46,8 @@ def _checksum_on_gpu(raw_N: Tensor) -> Tensor:
     The bytes are viewed as a matrix of int32. The result is (3,) int64: weighted sums of the row
     sums, the column sums and the remaining bytes.
 
-    The large sums wrap around in the words' own type, because a wider one would copy the tensor.
+    The row and column sums are left to overflow in int32, because summing in a wider dtype would
+    copy the tensor.
     """
     word_bytes = torch.int32.itemsize
     if raw_N.storage_offset() % word_bytes:  # `view` needs aligned memory

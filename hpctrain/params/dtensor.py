@@ -45,7 +45,7 @@ def local_shard(tensor: Any) -> Tensor:
 
 def shard_addresses(tensors: Sequence[Tensor]) -> list[int]:
     """Return the address of each tensor's `local_shard`, without a tensor operation. Local."""
-    classes = set(map(type, tensors))  # fewer to check, since this runs in every step
+    classes = set(map(type, tensors))  # checking each class once is faster; runs every step
     if any(map(is_dtensor, classes)):
         tensors = list(map(torch_compat.dtensor_local_shard, tensors))
     return list(map(Tensor.data_ptr, tensors))

@@ -120,7 +120,7 @@ class FlatModel:
         _check_dtype_and_device(named, allows_complex, allows_bfloat16)
         self._saved_places = {name: place for place, name in enumerate(order)}
         named.sort(key=lambda item: self._saved_place(item[0]))
-        # Taken before the sorts below, which a resume repeats for its own exchange.
+        # Record the order before the sorts below, which a resumed run repeats for its exchange.
         self._module_order = [name for name, _ in named]
         named.sort(key=lambda item: not item[1].is_complex())  # complex parameters first
         if comes_last is not None:
@@ -288,8 +288,8 @@ class FlatModel:
     def layout(self) -> dict[str, Counter]:
         """The order and the memory format of the weights in flat vectors, for a checkpoint. Local.
 
-        The entry "order" lists the parameters and buffers as the run's first module had them. Each
-        channels-last weight has an entry "channels_last.<name>" with the value True.
+        The entry "order" lists the parameters and buffers in their order at the start of the run.
+        Each channels-last weight has an entry "channels_last.<name>" with the value True.
         """
         named = zip(self.names, self._channels_last, strict=True)
         formats: dict[str, Counter] = {f"{CHANNELS_LAST}{n}": True for n, last in named if last}
@@ -378,7 +378,7 @@ class FlatModel:
                 )
         first = self._params_P.data_ptr()
         addresses = range(first, first + self._params_P.nbytes)
-        # Parameters may have changed places with each other.
+        # Clone values that may alias another parameter, since two may have swapped their data.
         values = [
             p.clone() if self.has_bfloat16 or p.data_ptr() in addresses else p for _, p, _ in moved
         ]
@@ -388,10 +388,11 @@ class FlatModel:
 
     @contextmanager
     def borrow_parameters(self) -> Iterator[None]:
-        """Undo, after a `with` block, what `adopt_parameters` does inside it. Local.
+        """Keep tensors that a script assigned to `p.data` in place across a `with` block. Local.
 
-        A script that has assigned `p.data` may keep the former tensor, a view of the vector, to
-        swap it back. That keeps its values, and the assigned tensor gets the block's result.
+        A script that has assigned `p.data` may keep the original tensor, a view of the flat vector,
+        to swap it back later. `adopt_parameters` inside the block overwrites that view. On exit,
+        the view gets its old values back, and the assigned tensor gets the block's result.
         """
         pairs = zip(self.parameters, self._param_views, strict=True)
         moved = [(p, p.data, v, v.clone()) for p, v in pairs if p.data_ptr() != v.data_ptr()]
@@ -402,7 +403,8 @@ class FlatModel:
             for _, _, view, saved in moved:
                 view.copy_(saved)
             for (p, assigned, _, _), result in zip(moved, results, strict=True):
-                p.data = assigned.copy_(result)  # last, since it may be another parameter's view
+                # This comes last, since `assigned` may be one of the views restored above.
+                p.data = assigned.copy_(result)
 
     def zero_grad(self) -> None:
         """Set all gradients to zero, in place. Local."""

@@ -56,14 +56,15 @@ class FsdpShards:
 
     def tensors_in_vector_order(self) -> list[Tensor]:
         """Return the shards themselves."""
-        # DTensor's dispatch is slow, and FSDP2 rarely replaces a shard, as when it pads one.
+        # The shards are cached, because DTensor's dispatch is slow. They are fetched again only if
+        # FSDP2 has replaced one, for example to pad it.
         if shard_addresses(self.parameters) != shard_addresses(self._shards):
             self._shards = list(map(local_shard, self.parameters))
         return list(self._shards)
 
     @contextmanager
     def borrow_parameters(self) -> Iterator[None]:
-        """Let a `with` block change the shards: FSDP2 must not reuse parameters it has gathered."""
+        """Free FSDP2's gathered parameters, so that a `with` block can change the shards."""
         reshard_fsdp2_parameters(self.module)
         yield
 

@@ -31,7 +31,8 @@ def is_channels_last(weight: Tensor) -> bool:
     """
     if weight.dim() not in (4, 5) or not weight.movedim(1, -1).is_contiguous():
         return False
-    # Not `is_contiguous`: a kernel of 1 x 1 is both, and convolutions go by its strides.
+    # `is_contiguous` cannot decide this: a 1 x 1 kernel is contiguous in both formats, but
+    # convolutions choose the format by its strides.
     return weight.stride() != torch.empty(weight.shape, device="meta").stride()
 
 

@@ -37,7 +37,7 @@ class _StateDictContents:
     Checkpoints save and restore the three in different ways.
 
     Attributes:
-        entries: What `state_dict()` returned. Empty with FSDP1, whose `state_dict()` would gather
+        entries: The module's `state_dict()`. Empty with FSDP1, whose `state_dict()` would gather
             the whole model on every rank.
         tensors: The module's own tensors by "param.NAME" and "buffer.NAME". These are all
             parameters, and the buffers that are persistent.
@@ -46,7 +46,8 @@ class _StateDictContents:
 
     def __init__(self, module: nn.Module) -> None:
         self.is_fsdp1 = uses_fsdp1(module)
-        # First, because its hooks make FSDP2 register the shards again after an evaluation.
+        # Call `state_dict()` first: its hooks make FSDP2 register the shards again after an
+        # evaluation.
         self.entries: dict[str, Any] = {} if self.is_fsdp1 else module.state_dict()
         parameters = module.named_parameters()
         buffers = module.named_buffers()
@@ -93,7 +94,7 @@ def get_module_state(module: nn.Module) -> State:
       replicated.
     - The counter "tied.NAME" is the first name of a tensor that `state_dict()` has under another.
     - The counter "extra" and the tensors "extra.N" hold all other entries, such as extra state and
-      what hooks add.
+      entries that hooks add.
     - The counter "order" lists the names of the parameters and buffers.
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
@@ -179,7 +180,7 @@ def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -
     """Return the entries of `state_dict()` that are neither parameters nor buffers. Local.
 
     Args:
-        state: As `get_module_state` gave it.
+        state: The result of `get_module_state`.
         current: The module's present entries, into which objects are restored in place. Without
             them, objects are left as placeholders.
     """
@@ -316,7 +317,7 @@ def _copy_saved_tensors(live: _Tensors, stored: _SavedTensors) -> list[str]:
                     "0.3.0, configured runs lost imaginary parts; such a run must be trained again"
                 )
             view_complex128_as_real(tensor.detach()).copy_(saved)
-            del saved  # before the next one is read
+            del saved  # frees this tensor before the next one is read
     return resized
 
 

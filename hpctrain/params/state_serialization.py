@@ -1,8 +1,8 @@
 """Converts nested Python values, such as a `state_dict()`, to JSON text and tensors, and back.
 
-Nothing is pickled: reading runs no code, so that what one job wrote is safe for the next to open.
-An object is therefore never created from a checkpoint. Its state is restored into the object that
-the resumed script has at the same place.
+Nothing is pickled: reading runs no code, so that a checkpoint from another job is safe to open. An
+object is therefore never created from a checkpoint. Its state is restored into the object that the
+resumed script has at the same place.
 """
 
 from __future__ import annotations
@@ -200,7 +200,8 @@ class _JsonStateEncoder:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
             return self._encode_tensor(value.detach())
-        if isinstance(value, Tensor) and value.is_sparse:  # not coalesced: that would round
+        # A sparse tensor is saved without coalescing, which would round the sums of its values.
+        if isinstance(value, Tensor) and value.is_sparse:
             indices, values = torch_compat.sparse_indices_and_values(value)
             parts = [indices, values, value.shape, value.is_coalesced()]
             return {"sparse": self.encode(parts, label)}

@@ -89,7 +89,7 @@ def restore_object_state(value: Any, state: Any) -> Any:
         return type(value)(*state)
     else:
         for name, attribute in state.items():
-            object.__setattr__(value, name, attribute)  # also of a frozen dataclass
+            object.__setattr__(value, name, attribute)  # also works on a frozen dataclass
     return value
 
 

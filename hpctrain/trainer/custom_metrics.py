@@ -112,7 +112,7 @@ def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: 
 
 
 def _select_targets(targets: BatchData) -> Any:
-    """Return the targets for the metric function; of an opaque batch, only a tensor is passed."""
+    """Return the targets for the metric function; None for an `OpaqueBatch` that is no tensor."""
     if isinstance(targets, OpaqueBatch) and not isinstance(targets.tree, Tensor):
         return None
     return _unwrap_batch(targets)

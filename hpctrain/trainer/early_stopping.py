@@ -16,7 +16,7 @@ from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 
 _KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
-"""The values of `evaluate.keep_best` whose sign cannot be a mistake."""
+"""The values of `evaluate.keep_best` for which it is known whether higher or lower is better."""
 
 
 class EarlyStopping:
@@ -47,7 +47,7 @@ class EarlyStopping:
 
     @property
     def goal(self) -> str:
-        """What makes a model the best, such as "the highest accuracy"; "" if none is kept."""
+        """The criterion for the best model, such as "the highest accuracy"; "" if none is kept."""
         if not self._name:
             return ""
         extreme = "highest" if self._sign > 0 else "lowest"
@@ -77,7 +77,8 @@ class EarlyStopping:
         if not self._name:
             return False
         self.check_metric_exists(results)
-        # An evaluation is repeated after a resume, when the model may not be on disk yet.
+        # A resumed run may repeat its last evaluation. If that was the best one, report it again,
+        # because the best model may not have been saved before the stop.
         if step == self._last_eval_step:
             return step == self.step
         value = results[self._name]
@@ -95,7 +96,7 @@ class EarlyStopping:
         return False
 
     def _compare_with_loss(self, loss: float, score: float) -> None:
-        """Note whether the metric ranks the model with the lowest loss so far last."""
+        """Record if this evaluation has both the lowest loss and the worst metric so far."""
         both_are_finite = math.isfinite(loss + score)
         if self.metric in _KNOWN_DIRECTIONS or not both_are_finite:
             return
@@ -107,7 +108,8 @@ class EarlyStopping:
     def pop_direction_warning(self, *, is_last: bool) -> str:
         """Return a warning, once, if the sign of `keep_best` seems to be wrong; else "". Local.
 
-        One evaluation without improvement may be noise, so it suffices only if it `is_last`.
+        A single evaluation without improvement may be noise, so it triggers the warning only if it
+        is the run's last evaluation (`is_last`).
         """
         is_persistent = is_last or self.evals_since_best > 1
         if self._has_warned or not (self._contradicts_loss and is_persistent):

@@ -21,7 +21,7 @@ _MAX_QUOTED_CHARACTERS = 200
 def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
     """Return this rank's memory use in bytes for parameters, gradients, optimizer state and more.
 
-    It counts what stays allocated between two training steps, so no activations. Local.
+    It counts the tensors that stay allocated between two training steps, so no activations. Local.
     """
     states = ctx.state_dict()
     vector_bytes = ctx.flat.params_P.nbytes

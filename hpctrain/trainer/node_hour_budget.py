@@ -1,7 +1,8 @@
 """Tracks a run's node-hour budget (`train.budget`) and decays the learning rate as it runs out.
 
-All ranks decide identically, from the seconds that the control all-reduce carries. The decisions
-are written to batch_plan.jsonl, so `batch.kind = "replay"` repeats them without a clock.
+All ranks decide identically, because the elapsed time is all-reduced with each step's statistics.
+The decisions are written to batch_plan.jsonl, so `batch.kind = "replay"` repeats them without a
+clock.
 """
 
 from __future__ import annotations
@@ -117,7 +118,10 @@ class NodeHourBudget:
         self._schedule.mark_evaluation_start(samples)
 
     def ignore_current_speed(self) -> None:
-        """Report that a profile slows the steps. Their time is spent, but predicts nothing."""
+        """Exclude the current steps from the speed estimate, because a profiler slows them.
+
+        Their time still counts against the budget.
+        """
         self._schedule.is_window_distorted = True
 
     def _load_recorded_lr_segment(self, samples: int) -> LrDecaySegment | None:

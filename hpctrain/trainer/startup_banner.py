@@ -30,7 +30,9 @@ from hpctrain.units import format_bytes, format_node_hours
 
 _MAX_CLASS_NAMES = 10
 _MIN_SAMPLES_PER_CLASS = 10
-"""The validation samples per class above which a class without any is reported."""
+"""Classes without a validation sample are reported only if the validation set has at least this
+many samples per class on average.
+"""
 
 
 def describe_learning_task(data: DataSets) -> str:

@@ -1,7 +1,7 @@
 """Measures the time that steps spend on input, compute, gradient exchange and synchronization.
 
-Nothing waits for a GPU (see `control/stopwatch.py`), so its steps are counted one or two steps
-later. The built-in loop sets no mark while a CUDA graph is being captured.
+The timer never waits for a GPU (see `control/stopwatch.py`), so a GPU step is counted one or two
+steps later. The built-in loop records no timing event while a CUDA graph is being captured.
 """
 
 from __future__ import annotations

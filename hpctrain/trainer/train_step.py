@@ -44,7 +44,7 @@ class StepRunner(ABC):
     """
 
     defers_readback = False
-    """True if `run_step` returns the control values of the previous step instead of its own."""
+    """True if `run_step` returns the previous step's reduced statistics instead of its own."""
 
     def __init__(self, ctx: TrainingContext) -> None:
         self._ctx = ctx
@@ -68,7 +68,7 @@ class StepRunner(ABC):
             started_s: `time.perf_counter()` before the batch was fetched.
 
         Returns:
-            The control values whose all-reduce has completed since the last call.
+            The losses, timings and stop requests whose all-reduce completed since the last call.
 
         Raises:
             NonFinite: A loss or gradient is inf or NaN. All ranks raise it, and the update was
@@ -111,7 +111,7 @@ class StepRunner(ABC):
         else:
             loss_sums = ctx.flat.grads_P.new_zeros(2).double()  # no loss, no correct answer
         ctx.measurement.end_backward(batch, loss_sums)
-        # Both changes of the parameters are undone in reverse order, before the update.
+        # Undo the regularizers' and the exchange's parameter shifts in reverse order.
         ctx.regularizers.restore_parameters()
         ctx.exchange.restore_shifted_parameters()
         ctx.timer.end_phase("compute")
@@ -128,7 +128,8 @@ class StepRunner(ABC):
         the update by itself if the gradient's squared norm `norm_sq` is not finite.
         """
         ctx = self._ctx
-        # These are added after the exchange, so they are neither compressed nor summed over ranks.
+        # The regularizers' gradients are added after the exchange, so they are neither compressed
+        # nor summed over ranks.
         ctx.regularizers.add_regularizer_gradients(ctx.clock.local_step, batch.batch_replica)
         norm = ctx.optimizer.step(lr, batch.batch_replica, norm_sq, unused)
         ctx.clipping.record_gradient_clipping(norm, ctx.config.optimiser.clip_norm)
@@ -246,7 +247,7 @@ class BlockingStepRunner(StepRunner):
             saved_buffers = {name: buffer.clone() for name, buffer in ctx.flat.buffers.items()}
         self._forward_backward(batch, lr)
 
-        # On a CPU the control all-reduce overlaps with the gradient exchange. A GPU has not
+        # On a CPU the all-reduce of the loss overlaps with the gradient exchange. A GPU has not
         # computed the loss yet, and waiting for it would delay the exchange.
         if not on_gpu:
             self._start_stats_allreduce(batch.batch_local)
@@ -259,7 +260,7 @@ class BlockingStepRunner(StepRunner):
         ctx.unused_params.allreduce_used_flags(all_used=replica.reached_all > 0)
         finite = finite and ctx.measurement.reduced_grad_is_finite and not replica.non_finite
         updates = finite and batch.batch_replica > 0
-        # Only now may the exchange keep its new residual, since a skipped step must leave none.
+        # Commit the residual only after this check, since a skipped step must not change it.
         unused = ctx.exchange.apply(keep=updates, unreached=ctx.unused_params.positions)
         if not finite:
             if ctx.control_plane.reduces_every_step:
@@ -276,18 +277,18 @@ class BlockingStepRunner(StepRunner):
         ctx.send_watchdog_heartbeat("sync")
         elapsed = ElapsedStepsAndTime(clock.local_step + 1, clock.epoch, clock.step, clock.seconds)
         step_info = TrainingStepInfo(elapsed, lr, local.loss, batch.batch_local)
-        # The rules run even if this replica skips its update, or the others would wait for it.
+        # Sync rules run even if this replica skips its update, or the other replicas would hang.
         ctx.sync_rules.before_optimizer_step(step_info)
         ctx.timer.end_phase("sync")
         if updates and len(unused) < len(ctx.flat.parameters):
             self._optimizer_step(lr, batch, unused)
         ctx.sync_rules.after_optimizer_step(step_info)
-        # The moving average follows the rules, so it sees the synchronized weights.
+        # The moving average is updated after the sync rules, so it sees the synchronized weights.
         ctx.ema.update()
         ctx.timer.end_phase("sync")
         ctx.timer.end_step(batch.batch_local)
 
-        # The count comes first, because it decides which all-reduces are due.
+        # Count the step first, because the step number decides which all-reduces are due.
         clock.count_step(batch.batch_global, batch.batch_local)
         control = self._collect_reduced_stats()
         self._step_logger.log_step(control.sums, clock, batch, lr)

@@ -66,7 +66,7 @@ class Trainer:
             # Evaluating before the step, and not after it, lets a resumed run make up for an
             # evaluation that its stop has skipped. Early stopping may also predate the resume.
             if evaluator.is_validation_due() or early_stopping.should_stop:
-                self.step_runner.log_pending_step()  # so that it precedes the evaluation's row
+                self.step_runner.log_pending_step()  # log the last step before the evaluation
                 evaluator.run_validation()
                 activities.mark("outside_steps", ctx.clock.step)
                 if early_stopping.should_stop:
@@ -84,7 +84,7 @@ class Trainer:
             decision = self.choose_next_batch_size()
             with profile_marks.mark(profile_marks.INPUT):
                 batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
-            # The learning rate follows the fetch, because the batch may be smaller than asked.
+            # Compute the learning rate after fetching, since the batch may be smaller than asked.
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run_step(batch, lr, started_s)
             activities.mark("steps", ctx.clock.step)
@@ -157,7 +157,8 @@ class Trainer:
         counters |= modes_state_dict(ctx.flat)
         replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))
         return ctx.state_dict() | {
-            # Despite its name, which checkpoints store, this part holds all of the loop's state.
+            # This entry holds all of the loop's state. It keeps the name "evaluation" because
+            # existing checkpoints use that name.
             "evaluation": State(ctx.control_plane.state().tensors, counters),
             "replicas": State(counters={"of_rank": replica_of_rank}),
         }
@@ -170,7 +171,7 @@ class Trainer:
         """
         ctx = self.ctx
         counters = states["evaluation"].counters
-        ctx.load_state_dict(states)  # first, because the others read the restored clock
+        ctx.load_state_dict(states)  # comes first, because the calls below read the restored clock
         ctx.control_plane.load_state(states["evaluation"])
         self.evaluator.load_schedule_state(counters)
         self.checkpoint_config_toml = str(counters.get("settings", ""))
@@ -189,7 +190,7 @@ class Trainer:
         ctx.anomalies = AnomalyMonitor(ctx.comm, lambda text: ctx.logger.warn(ctx.clock, text))
         try:
             yield
-        except NonFinite:  # a spike often comes shortly before
+        except NonFinite:  # report any pending loss spike, which often precedes inf or NaN
             ctx.anomalies.flush(collective=False)
             raise
         ctx.anomalies.flush(collective=True)
@@ -197,7 +198,7 @@ class Trainer:
     def _start_checkpoint(self) -> None:
         """Finish all pending communication and start a checkpoint in the background. Collective."""
         self.step_runner.log_pending_step()
-        # A checkpoint cannot hold a message in flight, so these complete before the state is read.
+        # A checkpoint cannot hold a message in flight, so finish all communication first.
         self.ctx.sync_rules.finish_pending()
         self.ctx.measurement.finish_pending()
         states = self.state_dict()

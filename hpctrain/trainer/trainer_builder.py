@@ -119,7 +119,7 @@ def build_or_resume_trainer(
             startup_phase=current_slow_operation,
         )
         cleanup.callback(watchdog.stop_without_waiting)
-        # A GPU's model is built in host memory first, so kept tensors would raise the peak.
+        # A GPU's model is built on the host, so caching checkpoint tensors would raise peak memory.
         is_on_cpu = loaded.run.train.device == "cpu" or not torch.cuda.device_count()
         keeper = TensorKeeper() if is_on_cpu else None
         loaded, run_manager = build_run_manager(loaded, comm, options, cleanup, watchdog, keeper)
@@ -127,8 +127,8 @@ def build_or_resume_trainer(
         training_comm = _simulate_nodes(run, comm, options)
         watchdog.set_timeouts(run.watchdog.warn_s, run.watchdog.abort_s or None)
         if run_manager.claimed_run:
-            # The stall limit replaces the default abort_s, which would expire first and ignores
-            # signs of life. Asynchronous runs keep abort_s, since only it notices one hung rank.
+            # HPCTRAIN_STALL replaces the default abort_s, which would expire first even if ranks
+            # are active. Asynchronous runs keep abort_s, since only it detects a single hung rank.
             is_default = run.watchdog.abort_s == WatchdogConfig().abort_s
             watchdog.enforce_stall_limit(
                 partial(record_stall, run_manager.claimed_run.folder.path),
@@ -182,7 +182,7 @@ def build_or_resume_trainer(
 
 
 def _simulate_nodes(run: Run, comm: Communicator, options: TrainCommandOptions) -> Communicator:
-    """Return the ranks as the methods see them, on `topology.simulated_nodes` if set. Collective.
+    """Return the training communicator, with `topology.simulated_nodes` applied. Collective.
 
     Devices, threads, the data's memory and node-hours follow the real nodes of `comm`.
     """

@@ -164,7 +164,7 @@ class TrainingContext:
         self.metric_names = MetricNameFilter()
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.compiles_loss = config.train.compile and self.device.type == "cuda"
-        """True if torch.compile covers the loss. On a CPU it does not, to keep earlier results."""
+        """True if torch.compile covers the loss; on a CPU that would change earlier results."""
 
     def _fingerprint_data(self) -> str:
         """Return the hashes of the data files, which every checkpoint stores. Collective."""
@@ -241,7 +241,7 @@ class TrainingContext:
         """Return the checkpointed components in the order in which they are restored."""
         components: dict[str, Stateful] = {"clock": self.clock, "model": self.flat}
         if self.config.train.average:
-            components["average"] = self.ema  # needs the model
+            components["average"] = self.ema  # must be restored after the model
         return {
             **components,
             "optimiser": self.optimizer,
@@ -266,7 +266,7 @@ class TrainingContext:
                 self._scopes[name] = scopes.resumed_from(stored[name].counters)
 
     def _bind_rule_context(self) -> partial[RuleContext]:
-        """Return the constructor of a rule's context, with what all rules of this run share."""
+        """Return `RuleContext` with the arguments bound that all sync rules of this run share."""
         return partial(
             RuleContext,
             gradient_norm=self._grad_norm,

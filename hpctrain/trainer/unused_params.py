@@ -2,8 +2,8 @@
 
 In plain PyTorch their `.grad` is None and the optimizer skips them: no weight decay, momentum,
 moments or step count. In a flat vector their gradient is zero, which is different. So each rank
-reports in the control all-reduce whether all of its parameters got a gradient, and only if no rank
-reports that do the ranks all-reduce one flag per parameter.
+reports in the all-reduce of the step's statistics whether all of its parameters got a gradient, and
+only if no rank reports that do the ranks all-reduce one flag per parameter.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ class UnusedParameterTracker:
 
         Their indices are stored in `positions`. Call it before the optimizer step.
 
-        Collective, unless `all_used` says that all parameters were used on some rank. It must be
-        identical on all ranks.
+        Collective, unless `all_used` says that all parameters were used on some rank. `all_used`
+        must be identical on all ranks.
         """
         used = self._used_locally.copy()
         if not all_used:

@@ -5,9 +5,10 @@ Each rank owns one slice of the vector:
     S <- its own slice, unrounded, + the other ranks' quantized slices, in rank order
     S is quantized and sent to all ranks
 
-All ranks end with bitwise identical results. Each sends 2 (N-1)/N times the quantized vector.
-With groups, a slice is first summed at its leader in each group, which quantizes that sum once more
-(`transport/multi_leader/`). The all-gather only forwards messages.
+All ranks end with bitwise identical results. Each sends 2 (N-1)/N times the quantized vector. If
+the ranks are divided into groups, a slice is first summed at one rank of each group (its leader),
+which quantizes that sum once more (`transport/multi_leader/`). The all-gather only forwards
+messages.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def quantized_allreduce(
 ) -> None:
     """All-reduce a vector in place in quantized form, without error feedback. Collective.
 
-    An inf or NaN on any rank reaches all ranks. `hops` is the result of `plan_hops`.
+    An inf or NaN on any rank reaches all ranks. `hops`, the result of `plan_hops`, lists this
+    rank's senders and receivers in each round of messages.
     """
     if comm.size == 1 or not len(vector_N):
         return
@@ -76,7 +78,7 @@ def all_gather(
 
 
 class QuantizedCollectives:
-    """Runs the quantized all-reduce, or one of its halves, with messages on the host."""
+    """Runs the quantized all-reduce, reduce-scatter or all-gather, with messages on the host."""
 
     def __init__(self, comm: Communicator, codec: Codec, hops: Sequence[Hop]) -> None:
         self._comm = comm
@@ -206,6 +208,9 @@ def _forward_messages(
 def _start_sends(
     comm: Communicator, tag: int, sends: list[tuple[int, np.ndarray]]
 ) -> list[AsyncOpHandle]:
-    """Send (destination, message) pairs, beginning with the next rank, so that none is flooded."""
+    """Start sending (destination, message) pairs.
+
+    Each rank begins with the rank after it, so that not all ranks send to one receiver at once.
+    """
     sends.sort(key=lambda send: (send[0] - comm.rank) % comm.size)
     return [comm.isend(message, dest, tag) for dest, message in sends]

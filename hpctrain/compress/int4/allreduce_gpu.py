@@ -1,8 +1,8 @@
 """The 4-bit all-reduce of `int4/allreduce.py` over NCCL, without copies to the host.
 
-Slices, chunks and routes are those of the host, so only the order of the additions differs. The P
-slices form the rows of a matrix, which is processed in blocks of columns. All work is queued on the
-current stream, and the host does not wait for it.
+Slices, chunks and routes are the same as in that CPU version, so only the order of the additions
+differs. The P slices form the rows of a matrix, which is processed in blocks of columns. All work
+is queued on the current stream, and the host does not wait for it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class GpuQuantizedCollectives:
         self._size = size = links.comm.size
         self._codec = Int4DeviceCodec(device)
         self._hops = [GpuHop(hop, rank, size, links.exchange_rows, device) for hop in hops]
-        # NCCL allocates a peer's buffers at their first use. Later, torch may have all the memory.
+        # NCCL allocates a peer's buffers at their first use. Trigger that now, before torch's
+        # caching allocator can take all GPU memory.
         self.allreduce(torch.zeros(size, dtype=torch.float32, device=device))
 
     def allreduce(self, vector_K: Tensor) -> None:
@@ -64,18 +65,20 @@ class GpuQuantizedCollectives:
                 part.copy_(values_PN[rows, : part.shape[1]])
 
     def _sum_at_leaders(self, hop: GpuHop, held_HN: Tensor) -> Tensor:
-        """Return the (L, N) sums of the slices that this rank leads in a hop. Collective."""
+        """Return the (L, N) sums of the L slices that this rank reduces in a round. Collective."""
         received = hop.send_to_leaders(self._codec.quantize(held_HN))
         summands_LMN = self._codec.dequantize(received).view(len(hop.led_L), -1, held_HN.shape[1])
-        # `quantize` has left the rounding errors, with which the own summand counts unrounded.
+        # `quantize` has left the rounding errors in `held_HN`. Adding them restores this rank's own
+        # contribution to full precision.
         return summands_LMN.sum(1).add_(held_HN[hop.led_L])
 
     def _iter_blocks(
         self, vector_K: Tensor
     ) -> Iterator[tuple[int, Tensor, list[tuple[slice, Tensor]]]]:
-        """Yield each block's width padded to chunks, its own row, and its (rows, view) parts.
+        """Yield (padded width, this rank's row, parts) for each block of columns.
 
-        There are two parts, because the first slices may be longer by one element.
+        A part is a slice of rows and a view of their values. There are two parts, because the first
+        slices may be longer by one element.
         """
         length, n_longer = divmod(len(vector_K), self._size)
         border = n_longer * (length + 1)

@@ -92,7 +92,7 @@ class Codec(ABC):
 
 
 def make_int4_codec(max_elements: int) -> Int4Codec:
-    """Return the 4-bit codec for vectors of up to `max_elements`, with numba if that pays."""
+    """Return the 4-bit codec for vectors of up to `max_elements`, using numba for long ones."""
     return NumbaInt4Codec() if choose_numba_or_numpy(INT4, max_elements) == "numba" else Int4Codec()
 
 

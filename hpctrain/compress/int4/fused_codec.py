@@ -21,7 +21,9 @@ log = logging.getLogger(__name__)
 
 CHUNKS_PER_PROGRAM = 4
 COMPILER_OPTIONS = {"num_warps": 1, "enable_fp_fusion": False}
-"""One warp reduces a chunk without barriers. Fused multiply-adds would round unlike torch."""
+"""With one warp, a chunk is reduced without barriers. Fusing multiply-adds is turned off, because
+they would round differently from the torch code.
+"""
 _CHUNK_BYTES = SCALE_BYTES + CODE_BYTES
 
 
@@ -50,7 +52,7 @@ class FusedInt4Codec:
     def encode_sum(self, received_PB: Tensor, own: int, error_N: Tensor) -> Tensor:
         n_received, n_bytes = received_PB.shape
         sum_1B = received_PB.new_empty(1, n_bytes)
-        # The kernel reads the own summand from `error_N`, and writes the rounding error there.
+        # The kernel reads this rank's summand from `error_N`, and writes the rounding error there.
         launch("encode_sum", sum_1B.shape, received_PB, n_received, own, error_N, error_N, sum_1B)
         return sum_1B
 
@@ -93,7 +95,7 @@ def warn_of_unused_kernels(comm: Communicator, reason: str) -> None:
 
 
 def find_kernel_problem(device: torch.device) -> str:
-    """Run each kernel beside the torch code, and return what is wrong, or "". Local.
+    """Compare each kernel with the torch code; describe the first problem, or return "". Local.
 
     This compiles the kernels and waits for `device`, which must be the current GPU.
     """
@@ -110,7 +112,7 @@ def find_kernel_problem(device: torch.device) -> str:
 
 
 def _run_on_sample(codec: DeviceCodec, device: torch.device) -> dict[str, Tensor]:
-    """Return all that each method computes for a fixed sample, as a vector on the host.
+    """Return the outputs of each codec method for a fixed sample, as one host vector per method.
 
     Messages are decoded by the torch code, because the bits of a NaN may differ.
     """

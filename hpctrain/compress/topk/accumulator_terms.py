@@ -1,4 +1,7 @@
-"""The terms that top-k adds as it selects, with a gradient that may stay in DDP's buckets."""
+"""Describes the sum of residual and gradient that top-k computes while it selects.
+
+The gradient may be "borrowed": read in place from DDP's buckets instead of being copied.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +13,10 @@ import numpy as np
 
 @dataclass(frozen=True)
 class BorrowedGradient:
-    """A float32 vector whose parts lie apart in memory. All methods are local."""
+    """A float32 gradient vector that is stored in several separate arrays. Local."""
 
     parts: dict[int, np.ndarray]
-    """The contiguous parts, by their ascending starts in the vector."""
+    """The contiguous parts, keyed by their offsets in the vector, in ascending order."""
     scale: float = 1.0
     """The factor by which the parts are multiplied when they are read."""
 

@@ -49,7 +49,10 @@ def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseE
 
 
 def select_topk_by_chunk_on_gpu(x_N: Tensor, chunk: int, density: float) -> Tensor:
-    """Return the ascending int64 indices that `select_topk_by_chunk` selects, ties aside. Local."""
+    """Return the ascending int64 indices of each chunk's top k. Local.
+
+    They match those of `select_topk_by_chunk`, except that ties may be broken differently.
+    """
     indices = [x_N.new_empty(0, dtype=torch.int64)]
     for start, stop in _split_into_whole_chunks(len(x_N), chunk, _GPU_BLOCK_ELEMENTS):
         x_CL = x_N[start:stop].view(-1, min(chunk, stop - start))

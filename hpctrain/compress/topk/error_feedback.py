@@ -1,4 +1,4 @@
-"""Error feedback for top-k: what a step does not send is kept in a residual for later steps.
+"""Error feedback for top-k: unsent gradient elements are kept in a residual for later steps.
 
 For one gradient shard, let g be this step's gradient sum (already divided by the global batch
 size), M the number of compression groups (nodes or ranks), and c <= 1 the clipping factor:
@@ -65,8 +65,8 @@ class PreTopkUpdateRule:
 class ErrorFeedback(ResidualBuffers[np.ndarray]):
     """Error feedback for top-k on the CPU: unsent gradient elements are kept for later steps.
 
-    It holds the residual (what is still unsent) and the momentum of one gradient shard. Each step
-    selects from the accumulator, residual + lr * update direction. Local.
+    It holds the residual (the values not yet sent) and the momentum of one gradient shard. Each
+    step selects from the accumulator, residual + lr * update direction. Local.
 
     A sparse step calls `begin_step`, `select_topk`, `subtract_sent_values` and `commit_step`. The
     accumulator is computed during the selection, which reads each block while it is in the cache.
@@ -86,7 +86,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
     weights: SelectionWeights | None = None
     """The weights of this step's selections; None ranks by magnitude."""
     decay = 1.0
-    """This step's factor on all residuals of the shard. With momentum, it must be 1."""
+    """The factor by which this step multiplies the shard's residuals; must be 1 with momentum."""
     borrowed: BorrowedGradient | None = None
     """This step's gradient, if it has not been copied to `grad_N`."""
 
@@ -126,7 +126,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
         self._buffers = [self.residual_N] if alternates_buffers else []
         self.acc_N = grad_N if dense_N is None else dense_N
 
-        # `begin_step` resets these.
+        # `begin_step` resets the following attributes.
         self._lr = 0.0
         self._clip = 1.0
         self._track_norm = True
@@ -340,7 +340,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._grad_N[:] = self.acc_N
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
-        """Store what this step did not send as the error-feedback residual for the next step.
+        """Store this step's unsent values as the error-feedback residual for the next step.
 
         With `sent_all`, after a dense all-reduce, the residual becomes zero.
 
@@ -367,9 +367,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self._residual_sq = math.nan
 
     def _commit_residual(self, *, keep_unsent: bool) -> None:
-        """Set the residual to what is left in the accumulator, or to zero."""
+        """Set the residual to the unsent values in the accumulator, or to zero."""
         if not self._has_residual:
-            # If a checkpoint had brought a residual, this step has sent it.
+            # An always dense shard has a residual only from a checkpoint; this step has sent it.
             self.residual_N = self.residual_N[:0]
         elif self._in_place:
             self.residual_N[:] = self.acc_N if keep_unsent else 0.0
@@ -402,7 +402,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray]):
             self.residual_N = np.zeros(length, np.float32)
         self.residual_N[:] = residual_N[: len(self.residual_N)]
         self._residual_sq = self._compute_residual_norm_sq()
-        if self._residual_sq and not norm_tracked:  # log what an uninterrupted run would log
+        if self._residual_sq and not norm_tracked:  # an uninterrupted run would have NaN here
             self._residual_sq = math.nan
         if velocity_N is not None:
             self.velocity_N[:] = velocity_N

@@ -30,10 +30,11 @@ _Handles = Sequence[AsyncOpHandle]
 class GpuErrorFeedback(ResidualBuffers[Tensor]):
     """Error feedback for top-k on a GPU: unsent gradient elements are kept for later steps.
 
-    It holds the residual (what is still unsent) and the momentum of one gradient shard. Local.
+    It holds the residual (the values not yet sent) and the momentum of one gradient shard. Local.
 
-    The built-in sparse collectives use `device_accumulator` and `subtract_sent_rows`. For others,
-    it has the interface of `ErrorFeedback`, and copies what they ask for to the host.
+    The built-in sparse collectives use `device_accumulator` and `subtract_sent_rows`. For custom
+    collectives, this class has the interface of `ErrorFeedback`, and copies the requested values to
+    the host.
 
     Args:
         rule: The update rule applied before selection.
@@ -46,7 +47,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
 
     weights: SelectionWeights | None = None
     decay = 1.0
-    """Both are as in `ErrorFeedback`."""
+    """`weights` scales the magnitudes that top-k ranks, and `decay` multiplies the residual."""
 
     def __init__(
         self,
@@ -117,7 +118,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         return self.weights.narrow(start, stop).to_tensor().mul_(range_N)
 
     def subtract_sent_rows(self, rows: SparseRows, sent_MC: Tensor) -> None:
-        """Do what `subtract_sent_values` does, for the elements of all messages at once."""
+        """Subtract the sent values of all messages at once, like `subtract_sent_values`."""
         indices_K = rows.indices_MC.flatten()
         self._acc_N.index_add_(0, indices_K, sent_MC.flatten(), alpha=-1)
         if self._rule.masking:  # assigning zeros would also hit the indices of the padding
@@ -222,14 +223,14 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         """
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
-        """Store what this step did not send as the error-feedback residual for the next step.
+        """Store this step's unsent values as the error-feedback residual for the next step.
 
         The slices `frozen` keep their previous residual and momentum.
         """
         vectors = (self.residual_N, self.velocity_N)
         before = [[vector[region].clone() for region in frozen] for vector in vectors]
         if not self._has_residual:
-            # If a checkpoint had brought a residual, this step has sent it.
+            # An always dense shard has a residual only from a checkpoint; this step has sent it.
             self.residual_N = self.residual_N[:0]
         elif sent_all or not self._rule.feedback:
             self.residual_N = self._acc_N.zero_()
@@ -275,7 +276,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         if not self._has_residual and residual_N.any():
             self.residual_N = torch.zeros_like(self._grad_N)
         self.residual_N.copy_(residual_N[: len(self.residual_N)])
-        # Log what an uninterrupted run would log.
+        # If the last step did not measure the norm, store NaN, as an uninterrupted run would.
         unknown = not norm_tracked and bool(self.residual_N.any())
         nan = torch.tensor(math.nan, dtype=torch.float32, device="cpu")
         norm_sq = nan if unknown else _squared_norm(self.residual_N)

@@ -231,7 +231,7 @@ def _threshold_sample_stride(n: int, k: int) -> int:
 def _estimate_topk_threshold(magnitudes: np.ndarray, count: float) -> float:
     """Estimate the top-k cutoff: the value that about `count` of the sampled magnitudes exceed.
 
-    It is 0 if the sample is so small that all of them may.
+    The result is 0 if the sample has no more than `count` elements.
     """
     index = len(magnitudes) - int(count) - 1
     if index < 0:

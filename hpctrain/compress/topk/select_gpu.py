@@ -17,7 +17,7 @@ class SparseRows:
     """Several sparse vectors on a device, one per row, each padded at its end to C elements."""
 
     indices_MC: Tensor
-    """int64 indices, ascending up to the padding, whose indices lie anywhere in the vector."""
+    """int64 indices. The valid ones ascend; padding has arbitrary indices within the vector."""
     values_MC: Tensor
     """float32 values, which are 0 in the padding."""
     valid_MC: Tensor

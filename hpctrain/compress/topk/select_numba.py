@@ -28,7 +28,8 @@ _TILE = 512
 """Elements that are accumulated before they are searched."""
 FLOATS = float32[::1]
 INDICES = uint32[::1]
-_intrinsic: Any = intrinsic  # its annotations count the typing context among the arguments
+# Typed as Any, because numba's annotations count the typing context among the arguments.
+_intrinsic: Any = intrinsic
 
 
 @_intrinsic
@@ -209,7 +210,7 @@ def add_and_find_above(
 
 
 def _split_terms(terms: ScaledSum) -> dict[int, tuple[object, ...]]:
-    """Return the kernel's `terms` for each contiguous part of the step, by where the part ends."""
+    """Return the kernel's `terms` for each contiguous part of `step_N`, keyed by the part's end."""
     step = terms.step_N
     if not isinstance(step, BorrowedGradient):
         step = BorrowedGradient({0: step})

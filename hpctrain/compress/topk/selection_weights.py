@@ -13,7 +13,7 @@ from hpctrain.state import StridedRange
 
 @dataclass(frozen=True)
 class SelectionWeights:
-    """The weights of a vector that is a part of M consecutive matrices. All methods are local.
+    """The top-k ranking weights for a range of the flat vector, which holds M matrices. Local.
 
     Top-k ranks an element by its magnitude times the factors of its row and its column.
     """
@@ -21,7 +21,9 @@ class SelectionWeights:
     factors_F: Tensor
     """Positive float32 factors: for each matrix those of its rows, and then of its columns."""
     matrices_4M: np.ndarray
-    """int64: each matrix's start in the flat vector, its first factor, its rows and its columns."""
+    """One int64 column per matrix: its start in the flat vector, its start in `factors_F`, its
+    height and its width.
+    """
     span: StridedRange
     """The indices of the vector's elements in the flat vector."""
 

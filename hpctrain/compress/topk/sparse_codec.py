@@ -225,7 +225,7 @@ class SparseMessageBuffer:
         elif self.coding.index == "block16":
             first_in_block = indices_K.searchsorted(self._block_starts)
             self._counts[:-1] = first_in_block[1:] - first_in_block[:-1]
-            # The last block has the rest. Slices, unlike indices, also work without any block.
+            # The last block holds the remaining indices. `[-1:]` also works if there is no block.
             self._counts[-1:] = count - first_in_block[-1:]
             # The cast keeps the low 16 bits, which are the offset in the block.
             np.copyto(self._indices[:count], indices_K, casting="unsafe")

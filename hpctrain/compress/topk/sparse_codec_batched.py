@@ -1,11 +1,12 @@
 """Encodes and decodes all peers' sparse messages at once, one per row of a matrix.
 
-GPUs use it for every built-in collective, and CPUs for slice leaders.
+GPUs use this codec for every built-in collective. CPUs use it only between groups of nodes
+(`exchange/topk/slice_leaders.py`).
 
 The wire format is that of `sparse_codec.py`. Shapes are static, so the host reads nothing back, and
 the number of operations does not depend on the number of messages. The device writes the body of a
 message, its element count, its scale and whether its values are finite. The host adds the rest of
-the header (`seal_messages`) and validates what it receives (`read_headers`).
+the header (`seal_messages`) and validates the received messages (`read_headers`).
 
 Shapes: M messages, C elements of capacity, B bytes, J index blocks.
 """
@@ -67,7 +68,8 @@ class BatchedSparseCodec:
     def decode(self, messages_MB: Tensor) -> SparseRows:
         """Return the elements of validated messages.
 
-        Padding gets its column as its index, so that a scatter does not pile it on one address.
+        Each padding element gets its column number as its index, so that a scatter does not write
+        all padding to the same address.
         """
         columns_C = torch.arange(self.capacity, device=messages_MB.device)
         indices_MC = columns_C.expand(len(messages_MB), -1)

@@ -1,6 +1,7 @@
-"""numba kernels of sparse rounds (`topk/by_chunk.py` and `sync/sparse_messages.py`).
+"""numba kernels that select and sum sparse parameter changes when replicas synchronize.
 
-They stand apart from `select_numba.py`, because importing a module compiles all of its kernels.
+`topk/by_chunk.py` and `sync/sparse_messages.py` call these kernels. They are kept out of
+`select_numba.py`, because importing a module compiles all of its kernels.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ def _count_above(bits_M, m, limit):  # type: ignore[no-untyped-def]
 def _find_cutoff(bits_M, m, k):  # type: ignore[no-untyped-def]
     """Return a limit that separates the k largest of `m` magnitude bits, by bisection.
 
-    Either exactly k exceed it, or it is the k-th largest, which is tied, or it is 0.
+    Exactly k values exceed the limit, with two exceptions: with ties it equals the k-th largest
+    value, and with fewer than k non-zeros it is 0.
     """
     low, high = 0, MAGNITUDE_BITS
     while low < high:
@@ -142,9 +144,10 @@ def _find_message_starts(counts_MB, n_entries, n_values):  # type: ignore[no-unt
 
 @kernel(int64(int64[:, ::1], int16[:, ::1], int16[::1]))
 def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-def]
-    """Write how many of M messages have each entry's index; return the distinct indices' number.
+    """Count for each entry how many of the M messages contain its index, into `senders_E`.
 
-    `sync/sparse_messages.py` describes the entries, of which `counts_MB` lie in each block.
+    Returns the number of distinct indices. `counts_MB` holds the number of entries for each message
+    and block; `sync/sparse_messages.py` describes their format.
     """
     starts_M = _find_message_starts(counts_MB, len(entries_EW), len(senders_E))
     # One counter for each 16-bit offset in a block.
@@ -167,7 +170,7 @@ def count_senders(counts_MB, entries_EW, senders_E):  # type: ignore[no-untyped-
 
 @kernel(void(int64[:, ::1], int16[:, ::1], FLOATS, FLOATS))
 def add_entries(counts_MB, entries_EW, values_E, x_N):  # type: ignore[no-untyped-def]
-    """Add values to a vector at the indices of such entries, one message after the other."""
+    """Add values to a vector at the indices of `entries_EW`, one message after the other."""
     starts_M = _find_message_starts(counts_MB, len(entries_EW), len(values_E))
     for block in range(counts_MB.shape[1]):
         for m in range(len(counts_MB)):

@@ -29,7 +29,7 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     sparse_collectives_batched.py the same three on matrices of messages, for GPUs and leaders
     slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
     group_routing.py              whether a run has such groups
-    adam_rule.py                  how the selection and the momentum change in front of Adam
+    adam_rule.py                  how the selection and the momentum change for Adam
     dense_sums_gpu.py             the sums over NCCL
     update_writer.py              subtracts the received elements from the weights
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping

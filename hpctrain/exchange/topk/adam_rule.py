@@ -1,12 +1,13 @@
-"""hpctrain's own rule for top-k in front of Adam.
+"""Adapts top-k sparsification to an Adam optimizer that receives the sparse gradient.
 
-With s the sum that all nodes receive:
+This rule is hpctrain's own. With s the summed sparse gradient that all nodes receive:
 
 1. Every selection ranks |residual_ij| / sqrt(R_i C_j / mean(R)), much as Adam will weigh it. R and
    C are running means of s² over a matrix's rows and columns, as in Adafactor (Shazeer, Stern 2018,
    arXiv 1804.04235). All nodes know them without a message.
-2. An element that has waited is a sum of old gradients, most of which momentum would have applied
-   by now. So q s is added to Adam's first moment for one step (`_overdue_shares`).
+2. An element that stayed in the residual is a sum of old gradients, of which momentum would
+   already have applied a share q (`_overdue_shares`). To catch up, q s is added to Adam's first
+   moment for one step.
 3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step.
 
 Shapes: R rows and C columns of a matrix, F rows and columns of all matrices, K received elements.
@@ -34,7 +35,7 @@ from hpctrain.state import StridedRange
 RESIDUAL_DECAY = 0.97
 _SQUARES_DECAY = 0.99
 _MIN_SQUARE = 1e-16
-"""The square of Adam's usual eps. It bounds the weight of a row that has received nothing."""
+"""The square of Adam's usual eps. It bounds the weight of a row whose gradients were all zero."""
 _MAX_SQUARE = 1e30
 """Keeps the running means finite if the square of a finite gradient overflows."""
 _MAX_SPARSE_DENSITY = 0.05
@@ -49,15 +50,15 @@ class _Matrix:
     width: int
     rows: slice
     columns: slice
-    """The places of its rows and columns in vectors of length F."""
+    """The slices for the matrix's rows and columns in vectors of length F, such as `squares_F`."""
 
 
 @dataclass(frozen=True)
 class _Received:
-    """What a matrix has received for the optimizer's next step."""
+    """Describes the non-zero elements of one matrix's summed gradient for the next Adam step."""
 
     counts_R: Tensor
-    """int64: the non-zero elements of each row."""
+    """The number of non-zero elements in each row, as int64."""
     min_rate: float
     """A lower bound on the probability that an element is sent in a step."""
     indices_K: np.ndarray | None
@@ -65,7 +66,10 @@ class _Received:
 
 
 class AdamRule:
-    """Provides the weights of top-k's selection, and pays overdue momentum. All methods are local.
+    """Provides the weights of top-k's selection, and corrects Adam's momentum for late gradients.
+
+    An element that stayed in the residual reaches Adam late. Its "overdue" share is the part that
+    momentum would already have applied without that delay. All methods are local.
 
     Args:
         flat: The model.
@@ -86,7 +90,7 @@ class AdamRule:
         n_factors = 0
         for position in positions:
             region = flat.slices[position]
-            # Leading dimensions of size 1, as in a table of positions, are skipped: with a single
+            # Leading dimensions of size 1, as in a position embedding, are skipped: with a single
             # row, C would describe single elements.
             height = next((size for size in flat.shapes[position] if size > 1), 1)
             width = (region.stop - region.start) // height
@@ -118,7 +122,10 @@ class AdamRule:
         torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
 
     def scale_last_sum(self, factor: float) -> None:
-        """Count the last sum as `factor` times as large, because it was a clipped outlier."""
+        """Recompute the running means as if the last gradient had been multiplied by `factor`.
+
+        This is called after that gradient was clipped as an outlier.
+        """
         self.set_squares(torch.lerp(self._earlier_squares_F, self.squares_F, factor**2))
 
     def record_sum(
@@ -132,7 +139,7 @@ class AdamRule:
         """Update the running means from the received sum, and count its elements.
 
         Args:
-            sums: Each parameter's part of it as a vector, by the parameter's index.
+            sums: Each parameter's summed gradient as a vector, by the parameter's index.
             densities: The fraction that each node has sent of each parameter's bucket.
             step: The number of earlier exchanges, which bounds how long an element has waited.
             accumulates: True if the optimizer's next step also gets the previous sum.
@@ -153,7 +160,8 @@ class AdamRule:
             if position in earlier:
                 counts_R = torch.maximum(counts_R, earlier[position].counts_R)
                 indices_K = None
-            min_rate = max(density, 1 / (step + 1))  # nothing has waited longer than the run
+            # No element can have been in the residual for more steps than the run has made.
+            min_rate = max(density, 1 / (step + 1))
             self._received[position] = _Received(counts_R, min_rate, indices_K)
 
         fresh_F = torch.cat(fresh).div_(self.loss_scale**2).clamp_(max=_MAX_SQUARE).float()
@@ -162,7 +170,7 @@ class AdamRule:
         self._earlier_squares_F = decayed_F
 
     def discard_sum(self) -> None:
-        """Pay nothing for the last sum, which the optimizer will not get."""
+        """Cancel the momentum correction for the last gradient, which was discarded."""
         self._received = {}
 
     @contextmanager
@@ -176,7 +184,7 @@ class AdamRule:
         """Add the overdue share of each gradient to its first moment, within a `with` block.
 
         Args:
-            moments: Those of the optimizer that steps in the block, by the parameter's index.
+            moments: The first moments of the optimizer that steps in the block, by parameter index.
             gradients: The same parameters' gradients, after clipping.
             grad_scale: The scalar by which a fused optimizer will divide the gradients in place.
             found_inf: A scalar that is not zero if a fused optimizer will skip the step.
@@ -189,7 +197,7 @@ class AdamRule:
                 if moment is None or moment.values is None or gradient is None:
                     continue
                 if received.min_rate == 1.0:
-                    continue  # nothing has waited
+                    continue  # no element was delayed, so no correction is needed
                 matrix = self._matrices[position]
                 moment_RC = self._in_memory_order(position, moment.values).view(matrix.height, -1)
                 gradient_RC = self._in_memory_order(position, gradient).reshape_as(moment_RC)
@@ -224,8 +232,9 @@ def _overdue_shares(width: int, min_rate: float, beta: float, device: torch.devi
 
         q = 1 - p / (1 - (1 - p) beta)
 
-    The estimate of p is the fraction of the row's other elements that arrive with it. A row that
-    arrives whole, such as that of a rare token, has not waited, and no element needs an age.
+    The estimate of p is the fraction of the row's other elements that are received in the same
+    step. A row that is received whole, such as the embedding of a rare token, thus counts as not
+    delayed. This avoids storing how long each element has been in the residual.
     """
     others = np.arange(width + 1) - 1
     rates = np.maximum(others / max(width - 1, 1), min_rate)
@@ -242,7 +251,7 @@ def _sum_dense_squares(sum_RC: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 def _sum_sparse_squares(
     matrix: _Matrix, indices_K: np.ndarray, values_K: np.ndarray
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Do what `_sum_dense_squares` does, for a matrix that is given by its non-zero elements."""
+    """Return the results of `_sum_dense_squares` for a matrix given by its non-zero elements."""
     rows_K = indices_K // matrix.width
     columns_K = indices_K - rows_K * matrix.width
     squares_K = np.square(values_K, dtype=np.float64)

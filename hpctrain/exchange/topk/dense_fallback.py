@@ -92,7 +92,7 @@ class DenseAllreduceFallback:
         self._comm.allreduce(seconds, "max")
         bucket_s = seconds[:-2]
         slowest_step_s, total_s = seconds[-2:].tolist()
-        if math.isinf(total_s):  # all ranks time this mode again
+        if math.isinf(total_s):  # a profiler distorted the times, so all ranks measure again
             return
         self._timings[self._trial_mode].append(bucket_s)
         self.total_s = total_s
@@ -155,7 +155,8 @@ class DenseAllreduceFallback:
         self.is_dense = list(prefers_dense)
         self._has_chosen = True
         self.is_timing = False
-        # A round costs at most one step in each mode; compute time only lowers its share.
+        # A round of the trial takes at most one step in each mode. Compute time is ignored here;
+        # including it would only lower the trials' share of the total time.
         trial_s = rounds * float(sparse.sum() + dense.sum())
         step_s = float(np.minimum(sparse, dense).sum())
         self._steps_to_trial = math.ceil(trial_s / step_s / self._retry_share)

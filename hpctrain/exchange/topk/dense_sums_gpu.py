@@ -1,8 +1,8 @@
 """The dense sums of top-k on GPUs, over NCCL: within a node, and of the uncompressed buckets.
 
 NCCL can deadlock if ranks interleave the collectives of two process groups differently. So only one
-thread at a time launches them, in the order in which the buckets start: that of the backward pass
-while it runs, and after it that of `exchange/bucket_pipeline.py`.
+thread at a time launches them, in the order in which the buckets start: the autograd thread during
+the backward pass, and afterwards the thread of `exchange/bucket_pipeline.py`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def find_summing_groups(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
-    """Return the ranks of each node if some sum their gradients over NCCL, or else none. Local."""
+    """Return the ranks of each node, or [] if no node sums its gradients over NCCL. Local."""
     topology = comm.topology
     has_one_rank_per_node = topology.n_nodes == comm.size
     if not config.hierarchy or config.dense_backend != "auto" or has_one_rank_per_node:
@@ -92,7 +92,7 @@ class GpuDenseSums:
 
     @contextmanager
     def use_side_stream(self) -> Iterator[None]:
-        """Enqueue the block's work on `stream`, after that of the current stream so far. Local."""
+        """Run a `with` block on `stream`, after the work queued on the current stream. Local."""
         if self.stream is None:
             yield
             return
@@ -111,7 +111,7 @@ class GpuDenseSums:
             self._works[bucket] = self._start_reduce_scatter(gradient_N)
 
     def wait_for_sum_in_node(self, bucket: int) -> None:
-        """Make the current stream wait for that sum, which is started now if it has not been."""
+        """Make the current stream wait for a bucket's sum over the node, starting it if needed."""
         self.start_sum_in_node(bucket)
         if work := self._works[bucket]:
             work.wait()
@@ -172,7 +172,8 @@ class GpuDenseSums:
 
     def _count_bytes_in_node(self, bucket_N: Tensor) -> None:
         assert self._node is not None
-        phases = 1 if self._divides_evenly(bucket_N) else 2  # an all-reduce has two
+        # An all-reduce has two phases: a reduce-scatter and an all-gather.
+        phases = 1 if self._divides_evenly(bucket_N) else 2
         size = self._node.size
         self._count_bytes(intra=phases * bucket_N.nbytes * (size - 1) // size, inter=0)
 

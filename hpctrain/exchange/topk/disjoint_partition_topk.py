@@ -1,4 +1,7 @@
-"""Sparse collective "exclusive": each group selects in its own partition; all send values there.
+"""Sparse collective "exclusive": each group selects indices in its own part of the vector.
+
+All M groups (nodes or ranks) then send their values at all selected indices. acc_m is the
+accumulator of group m: its residual plus this step's update.
 
     at step t, group m selects the k / M largest elements of acc_m in partition (m + t) mod M
     I = all selected indices;  sent_m = acc_m[I];  update = sum over groups of sent_m
@@ -113,7 +116,7 @@ class DisjointPartitionTopk(SparseCollective):
         outcome = CombinedHeader.combine([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
-        # Round 2: send each group this one's values at the indices that it has selected.
+        # Round 2: send every group the local values at the indices that the receiver selected.
         starts = [self._selection_partition_offset(group, step) for group in range(size)]
         chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
         all_indices = np.concatenate(chosen)

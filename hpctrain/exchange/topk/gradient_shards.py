@@ -7,7 +7,8 @@ shared memory, where all ranks of the group read them. Each rank's part of that 
 
     its gradient (on CPUs) | a row of statistics per bucket | an inbox and a residual per bucket
 
-The residuals lie there only if the other ranks read them, for `TopkExchange.shift_parameters`.
+An inbox is the buffer that receives a shard's messages. The residuals are in shared memory only if
+the other ranks read them, for `TopkExchange.shift_parameters`.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ KINDS: dict[str, type[SparseCollective]] = {
 }
 """The sparse collectives, by the value of `exchange.algorithm`."""
 MessageSizes = type[SparseCollective] | SliceLeaders
-"""Gives the `inbox_bytes` and `sent_bytes` of a flat collective, or of one in groups."""
+"""Provides `inbox_bytes` and `sent_bytes`, with or without routing through groups of nodes."""
 _STATS_COLUMNS = 6
-"""A row of statistics holds the three fields of `CombinedHeader`, the squares of xi's numerator
-and denominator, and the gradient's squared norm.
+"""A row of statistics holds the three fields of `CombinedHeader`, the squared numerator and
+denominator of the constant xi (`convergence_monitor.py`), and the gradient's squared norm.
 """
 _PROPOSED_K_COLUMN = 2
 _GRAD_SQ_COLUMN = 5
@@ -189,7 +190,10 @@ class GradientShard:
         return CombinedHeader(finite)
 
     def write_dense_update(self, grads_P: torch.Tensor) -> None:
-        """Replace the shard's GPU gradient by all that a dense all-reduce sends of it. Local."""
+        """Overwrite the shard's GPU gradient with its input to a dense all-reduce. Local.
+
+        That input is the accumulator plus any residual of the sparse collective.
+        """
         assert isinstance(self.feedback, GpuErrorFeedback)
         total_N = grads_P[self.layout.start : self.layout.stop]
         total_N.copy_(self.feedback.device_accumulator())
@@ -218,7 +222,7 @@ def _ring_allreduce_bytes(n: int, n_groups: int) -> float:
 
 
 def _concatenate(parts: list[torch.Tensor]) -> torch.Tensor:
-    """Join the vectors of a rank's shards, of which it may have none."""
+    """Concatenate the vectors of a rank's shards; a rank without shards gets an empty tensor."""
     if not parts:
         return torch.empty(0, dtype=torch.float32, device="cpu")
     return torch.cat(parts)
@@ -241,7 +245,7 @@ def plan_shard_layouts(
 
     Args:
         config: The [exchange] section.
-        sizes: Those of the sparse collective.
+        sizes: The message sizes of the sparse collective.
         density: The highest density of any sparse step, which sizes the message buffers.
         buckets: The buckets in index order.
         small: For each bucket, True if it is always all-reduced densely.
@@ -384,7 +388,7 @@ class TopkGradientShards:
 
         self.max_numel = max((layout.numel for layout in all_layouts), default=0)
         self.by_bucket: list[list[GradientShard]] = []
-        """All shards of each bucket, since every rank applies the results of all."""
+        """All shards of each bucket, since every rank applies the results of every shard."""
         self.local: list[GradientShard | None] = []
         """This rank's shard of each bucket; None on a rank without a shard."""
         for layouts in layouts_by_bucket:
@@ -408,11 +412,12 @@ class TopkGradientShards:
     def state(self) -> dict[str, Placed]:
         """Return this rank's error-feedback residuals and optimizer moments to checkpoint. Local.
 
-        The residuals include those of owners and slice leaders. With the same layout they
-        are restored bit for bit. Otherwise each new group takes the sum of the old groups that map
-        to it (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up
-        to rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is
-        designed for.
+        The residuals include the partial sums that this rank has received as the owner or leader of
+        a slice, but has not forwarded. With the same layout, all residuals are restored bit for
+        bit. Otherwise each new group takes the sum of the old groups that map to it
+        (`FlatVectorLayout`), with the owners' residuals added, so the total is conserved up to
+        rounding. Second moments are averaged over all groups, which `AdamSecondMoment` is designed
+        for.
         """
         residuals: list[torch.Tensor] = []
         velocities: list[torch.Tensor] = []
@@ -678,7 +683,7 @@ class TopkGradientShards:
         """
         if self._on_host:
             self._flat.place_gradients(torch.zeros_like(self._flat.grads_P))
-        # These hold views of the shared memory, which must not outlive it.
+        # These lists hold views of the shared memory, so clear them before it is freed.
         self.by_bucket = []
         self.local = []
         self._gradients = []
@@ -695,7 +700,7 @@ class TopkGradientShards:
         densities.append(config.density)
         if config.tune:
             densities.append(config.tune.highest)
-        # No bucket mixes small and large parameters, so its first one tells which it has.
+        # No bucket mixes small and large parameters, so checking its first parameter is enough.
         first_shapes = [self._flat.shapes[bucket.parameters[0]] for bucket in buckets]
         return plan_shard_layouts(
             config,
@@ -710,11 +715,11 @@ class TopkGradientShards:
         )
 
     def _build_shard(self, layout: ShardLayout, shard_id: int) -> GradientShard:
-        """Create a shard. That of another rank gets only what is needed to read its results."""
+        """Create a shard. Another rank's shard gets only the buffers for reading its results."""
         is_local = shard_id == self.groups.shard_id
         inbox = self.memory.slices[shard_id][layout.inbox]
         if not self._on_host:
-            # Its pages take no memory until a sum on the host writes them.
+            # `np.empty` uses no physical memory until an all-reduce on the host writes to it.
             sum_N = np.empty(layout.numel if is_local else 0, np.float32)
         elif layout.max_k:
             # The inbox is sized for sparse messages, so a dense step reuses the gradient's memory.

@@ -1,4 +1,8 @@
-"""Decides whether top-k goes through the slice leaders of `topology.groups`, or stays flat."""
+"""Decides whether top-k routes its messages through the groups of nodes in `topology.groups`.
+
+In each group, one node (the slice leader) sums a slice of the gradient and exchanges it with the
+other groups; see `slice_leaders.py`. An exchange without such routing is called flat.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class GroupRouting:
             self.note = f"flat: {error}"
             return
 
-        # A node follows its first rank, so that no group splits it.
+        # A node joins the group of its first rank, so that no node is split between groups.
         group = senders.intra_comm.broadcast_json(group_of_rank[scopes.rank])
         group_of_sender = dict(senders.world_comm.allgather_json((senders.index, group)))
         sizes = list(Counter(group_of_sender.values()).values())
@@ -58,7 +62,8 @@ class GroupRouting:
         groups = f"{'+'.join(map(str, sizes))} {members}, {scopes.describe_source()}"
         # Leaders need several groups, of which at least one has several members.
         has_leaders = 1 < len(sizes) < senders.count
-        # Counters are equal on all ranks of the job, and another replica may have leaders.
+        # Checkpoint counters must be equal on all ranks of the job. With several replicas, the
+        # checksum is therefore always stored, since another replica may have leaders.
         if has_leaders or config.scope != "world":
             self.counters[GROUPS_CHECKSUM_KEY] = checksum_groups(group_of_rank)
         if not has_leaders:

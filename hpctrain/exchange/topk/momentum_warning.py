@@ -1,4 +1,4 @@
-"""Warns if top-k cannot use its rule for an optimizer that resembles Adam."""
+"""Warns if top-k cannot apply `adam_rule.py` to an optimizer that resembles Adam."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ def describe_unreachable_momentum(
     exchange: Exchange, param_groups: Iterable[Mapping[str, Any]]
 ) -> str:
     """Return a warning if plain top-k precedes an optimizer with betas, or else "". Local."""
-    name = getattr(exchange, "parameter_without_adam", "")  # a user's class may have another base
+    # A user's exchange need not derive from `Exchange`, so the attribute may be missing.
+    name = getattr(exchange, "parameter_without_adam", "")
     if not name or not any(group.get("betas") for group in param_groups):
         return ""
     return (

@@ -1,4 +1,7 @@
-"""Top-k in multi-leader groups: a group sends k elements, however many nodes it has.
+"""Top-k between groups of nodes: a group sends k elements, however many nodes it has.
+
+A gradient shard is cut into one slice per node, and that node is the slice's owner. In each group,
+one node (the slice's leader) sums the group's elements of the slice.
 
     1. Each node selects its k elements, and sends each to its group's leader of that slice.
     2. The leader adds them to its residual, and takes the largest k / M out of each slice.
@@ -42,18 +45,18 @@ from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 from hpctrain.transport.pinned_memory import pinned_copy
 
 _NOT_FINITE = SparseEntries(np.zeros(1, np.uint32), np.full(1, np.nan, np.float32))
-"""Replaces the selection from a vector with inf or NaN. The codec marks the message that has it."""
+"""Replaces the selection from a vector with inf or NaN, so its message is marked as non-finite."""
 
 
 @dataclass(frozen=True)
 class SliceLeaders:
-    """The routes that all shards of an exchange share, and the sizes that follow. All local."""
+    """The routes that all shards of an exchange share, and their message sizes. Local."""
 
     n_groups: int
     gathers: bool
     """True for "gather" between the groups, and False for "owner"."""
     routes: HostRoutes | None
-    """None on a rank without a shard."""
+    """This rank's routes to the other nodes; None on a rank without a shard."""
 
     @property
     def results_per_slice(self) -> int:
@@ -126,7 +129,7 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
         def sum_and_select(
             residual: Tensor, slices: Sequence[int], received: np.ndarray, codec: BatchedSparseCodec
         ) -> Generator[AsyncOpHandle, None, np.ndarray]:
-            """Add messages to rows of the residual, and move each row's largest to a message."""
+            """Add messages to the residual's rows, and move each row's top k to a new message."""
             rounds.validate(received, codec)
             pinned = pinned_copy(torch.from_numpy(received), self._device)
             summands = codec.decode(pinned.to(self._device, non_blocking=True))
@@ -181,7 +184,7 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
         return _pad_to_rows(selections, k)
 
     def _encode_for_leaders(self, feedback: AnyErrorFeedback, selector: TopkSelector) -> Tensor:
-        """Return a message for each slice, and subtract what they hold from the accumulator."""
+        """Return a message for each slice, and subtract the sent values from the accumulator."""
         if isinstance(feedback, GpuErrorFeedback):
             return self._encode_for_owners(feedback)
         entries = feedback.select_topk(selector, self._k)
@@ -199,7 +202,7 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
 
 
 def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
-    """Add sparse vectors to a matrix. Equally many consecutive ones belong to each row."""
+    """Add sparse vectors to a matrix; each row gets the same number of consecutive vectors."""
     n_rows, n = matrix_LN.shape
     starts_L1 = torch.arange(0, n_rows * n, n, device=matrix_LN.device).unsqueeze(1)
     indices = columns.reshape(n_rows, -1) + starts_L1
@@ -207,7 +210,7 @@ def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
 
 
 def _pad_to_rows(selections: Sequence[SparseEntries], capacity: int) -> SparseRows:
-    """Return one row per selection, on the host. A row that overflows keeps its largest."""
+    """Return one padded row per selection on the host, with its `capacity` largest elements."""
     indices_MC = np.zeros((len(selections), capacity), np.int64)
     values_MC = np.zeros_like(indices_MC, np.float32)
     for row, entries in enumerate(selections):
@@ -216,4 +219,5 @@ def _pad_to_rows(selections: Sequence[SparseEntries], capacity: int) -> SparseRo
         indices_MC[row, :count] = kept.indices_K
         values_MC[row, :count] = kept.values_K
     values = torch.from_numpy(values_MC)
-    return SparseRows(torch.from_numpy(indices_MC), values, values != 0.0)  # no zero is selected
+    # Top-k never selects a zero, so every zero is padding.
+    return SparseRows(torch.from_numpy(indices_MC), values, values != 0.0)

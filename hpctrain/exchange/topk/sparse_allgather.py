@@ -65,7 +65,7 @@ class SparseAllgather(SparseCollective):
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """Select the k largest gradient elements, and all-gather them among the nodes. Collective.
 
-        What was sent is subtracted from the error-feedback residual.
+        The sent values are subtracted from the error-feedback residual.
         """
         # Algorithm 1: acc <- residual + lr * d, and TopK(acc), both in one pass over the shard.
         yield from feedback.prefetch_topk(self._k)

@@ -114,7 +114,7 @@ class SparseCollective(AcceptsReleasedNames, ABC):
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """Select the k largest gradient elements, and sum them across the nodes. Collective.
 
-        What was sent is subtracted from the error-feedback residual.
+        The sent values are subtracted from the error-feedback residual.
 
         It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
         this group proposes for the next step, and `phases` has one communicator per round.
@@ -135,7 +135,7 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         They are the collective's own residual, and come with their ranges in the flat vector, for a
         checkpoint. By default there are none.
 
-        This is any residual outside the error feedback, as a rollback would leave it.
+        If there is a rollback snapshot, the values of that snapshot are returned.
 
         Args:
             start: Offset of the shard in the flat vector.

@@ -3,9 +3,10 @@
 GPUs use all three. Slice leaders (`slice_leaders.py`) build on "owner", on CPUs too.
 
 The algorithms, message sizes and selected elements are those of `sparse_allgather.py`,
-`sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Where those loop over the groups, these
-treat each group as a row of a matrix, so the host's work does not grow with the number of groups.
-Only encoded messages reach the host, which passes them to MPI and waits for the GPU once per round.
+`sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Those modules loop over the groups (the
+nodes or ranks that select elements). This module treats each group as a row of a matrix, so the
+host's work does not grow with the number of groups. Only encoded messages reach the host, which
+passes them to MPI and waits for the GPU once per round.
 
 Values with equal indices are summed by `index_put`, which sorts on a GPU. `index_add_` adds in a
 nondeterministic order, so it is used only where the non-zero values have distinct indices.
@@ -164,7 +165,7 @@ class BatchedSparseCollective(SparseCollective):
         self.flush_sums_to_tensor(torch.from_numpy(total_N))
 
     def flush_sums_to_tensor(self, total_N: Tensor) -> None:
-        """Do what `flush_unforwarded_sums` does, for a tensor on any device. Local."""
+        """Move the received but unforwarded sums into `total_N`, on any device. Local."""
 
     @abstractmethod
     def _run_rounds(
@@ -223,7 +224,7 @@ class GpuSparseAllgather(BatchedSparseCollective):
 
 
 class BatchedSparseReduceScatter(BatchedSparseCollective):
-    """Runs the collective "owner" on a GPU, and is the base of slice leaders on any device.
+    """Runs the collective "owner" on a GPU; `SliceLeaderCollective` extends it for any device.
 
     Each step makes a new tensor for the owner's residual, so a rollback needs only the old one.
     """
@@ -320,7 +321,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         return sums * held_LN[:, : self._partition.part_length(0)].view_as(sums)
 
     def _encode_for_owners(self, feedback: GpuErrorFeedback) -> Tensor:
-        """Return each owner's message, and subtract what it holds from the accumulator."""
+        """Return each owner's message, and subtract the sent values from the accumulator."""
         rows = self._select_by_owner(feedback.device_accumulator(), feedback.device_scores())
         block = self._partition.block
         # Messages hold positions within the owner's part; this inverts `_to_indices`.
@@ -332,7 +333,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         return messages_MB
 
     def _select_by_owner(self, acc_N: Tensor, scores_N: Tensor) -> SparseRows:
-        """Return the top k in one row per owner. A row that overflows keeps its largest."""
+        """Return the top k in one row per owner; an overfull row keeps its largest elements."""
         indices_K = find_topk_indices(scores_N, self._k).sort().values
         owners_K = indices_K // self._partition.block % self._size
         # One sort orders by owner, and then by falling magnitude. Magnitudes are ordered as their
@@ -349,7 +350,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         return take_nonzero_rows(acc_N, indices_MC, is_owned_MC)
 
     def _sum_and_encode_largest(self, received: np.ndarray, feedback: GpuErrorFeedback) -> Tensor:
-        """Add all groups' messages to the owner's residual, and move its largest to a message."""
+        """Add all groups' messages to the owner's residual, and move its top k to a message."""
         rows = self._decode(self._scatter, [received])
         self._before_step_N = self._residual_N
         held_N = self._residual_N
@@ -372,7 +373,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         """Convert positions within the owners' parts to indices of the shard."""
         block = self._partition.block
         block_starts = positions & -block  # rounds down, because `block` is a power of two
-        # Each earlier block of this owner has come with one block of every other owner.
+        # For each earlier block of this owner, skip one block of every other owner.
         indices = positions.add(block_starts, alpha=self._size - 1)
         return indices.add_(owners, alpha=block)
 
@@ -424,7 +425,8 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         start, stop = shard_bounds(self._n, (self._rank + step) % self._size, self._size)
         scores_N = pad(feedback.device_scores(start, stop), (0, codec.n - (stop - start)))
         row = select_topk_row(scores_N, codec.capacity)
-        # The values only decide whether the message is finite, which must cover all partitions.
+        # This message carries no values; the codec reads them only to set its finite flag. Pass the
+        # whole accumulator's largest magnitude, so that the flag covers all partitions.
         largest_11 = torch.linalg.vector_norm(feedback.device_accumulator(), torch.inf).view(1, 1)
         message_1B, _ = codec.encode(replace(row, values_MC=largest_11))
         return message_1B
@@ -447,14 +449,14 @@ def add_in_fixed_order(vector_N: Tensor, indices_K: Tensor, values_K: Tensor) ->
     """Add values at indices that may repeat, with the same rounding on every rank. Local."""
     if vector_N.is_cuda:
         vector_N.index_put_((indices_K,), values_K, accumulate=True)
-    else:  # here it is `index_put_` that adds in several threads
+    else:  # on a CPU, `index_put_` adds in several threads, so its order is not fixed
         vector_N.index_add_(0, indices_K, values_K)
 
 
 def _encode_and_subtract(
     codec: BatchedSparseCodec, rows: SparseRows, feedback: GpuErrorFeedback
 ) -> Tensor:
-    """Return one message per row, and subtract what it holds from the accumulator."""
+    """Return one message per row, and subtract the sent values from the accumulator."""
     messages_MB, sent_MC = codec.encode(rows)
     feedback.subtract_sent_rows(rows, sent_MC)
     return messages_MB
@@ -465,4 +467,4 @@ GPU_COLLECTIVES: dict[type[SparseCollective], type[BatchedSparseCollective]] = {
     SparseReduceScatter: BatchedSparseReduceScatter,
     DisjointPartitionTopk: GpuDisjointPartitionTopk,
 }
-"""The GPU version of each built-in collective. Any other gets its selection copied to the host."""
+"""The GPU version of each built-in collective. Other collectives run on copies on the host."""

@@ -43,13 +43,13 @@ def measure_network_cost_model(
 
     Args:
         comm: One rank per compression group; it runs a few all-gathers of 128 KiB per rank.
-        sizes: Those of the sparse collective, which say how often each payload bit is sent.
+        sizes: The sparse collective's message sizes, which say how often each payload bit is sent.
         coding: The wire format of the elements.
         compute_s: Step time that communication does not overlap; the maximum over ranks is used.
     """
     if comm.size == 1:
         return StepTimeCostModel(latency_s=0.0, seconds_per_bit=0.0, compute_s=compute_s)
-    # A tiny message costs only latency. What a large one takes longer is the transfer of its bytes.
+    # A tiny message measures the latency. The extra time of a large message is transfer time.
     tiny_s = _time_allgather(comm, 8)
     large_s = _time_allgather(comm, _PROBE_BYTES)
     timings = np.array([tiny_s, max(large_s - tiny_s, 0.0), compute_s])
@@ -328,12 +328,12 @@ class TopkCountScheduler:
             comm = self._shards.groups.phase_comms[0]
             step_time = measure_network_cost_model(comm, self._shards.sizes, coding, compute_s)
         else:
-            step_time = StepTimeCostModel(0.0, 0.0)  # the other costs do not read it
+            step_time = StepTimeCostModel(0.0, 0.0)  # the costs "bits" and "packets" ignore it
 
         compressor: Compressor
         if self._config.values == "sign":
             compressor = "sign"
-            value_bits = 32  # of the one magnitude that all signs share
+            value_bits = 32  # the size of the single magnitude that all signs share
         else:
             compressor = "top"
             value_bits = coding.value_bits

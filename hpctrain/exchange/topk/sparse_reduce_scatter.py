@@ -7,9 +7,9 @@
 
 There are two rounds, and k elements change. Ownership is block-cyclic, so the number of elements
 per owner hardly varies. A message has space for k/M + 4 sqrt(k/M) elements, and those that do not
-fit stay in the sender's residual. What an owner does not forward stays in a second residual,
-`pending`. Each group sends about 2 k (M - 1) / M elements per step. Memory: n / M for pending, and
-O(k).
+fit stay in the sender's residual. The sums that an owner does not forward stay in a second
+residual, `pending`. Each group sends about 2 k (M - 1) / M elements per step. Memory: n / M for
+pending, and O(k).
 
 The two phases are those of SparCML's split all-gather (Renggli et al. 2019, arXiv 1802.08021) and
 of Ok-Topk (Li, Hoefler 2022, arXiv 2201.07598, section 3). Differences: a residual at the owner

@@ -94,7 +94,7 @@ class TopkExchange(Exchange):
         self._buckets = _make_buckets(config, context)
         self.bucket_names = [bucket.name for bucket in self._buckets]
 
-        # The dense sum within a node, for which GPUs need NCCL.
+        # Set up the dense sum within a node. On GPUs, it requires NCCL.
         self._gpu_sums = make_gpu_dense_sums(config, context, self._buckets)
         can_sum_in_node = context.on_host or self._gpu_sums is not None
         self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and can_sum_in_node)
@@ -108,7 +108,7 @@ class TopkExchange(Exchange):
         leaders = self._routing.leaders
         self._routes = leaders.routes if leaders else None
 
-        # The selection. A single group sends nothing, so it does not select.
+        # Set up top-k selection. A single group sends nothing, so it does not select.
         self._shards = TopkGradientShards(
             config, context, self._buckets, self._groups, self._gpu_sums, leaders
         )
@@ -185,7 +185,8 @@ class TopkExchange(Exchange):
             return
         shapes = enumerate(self._flat.shapes)
         compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
-        # Without the overdue momentum, the rule's other parts gain little or nothing.
+        # The rule gains little or nothing unless it can correct Adam's momentum, so it is enabled
+        # only if the first moment of every compressed parameter is accessible.
         missing = [position for position in compressed if position not in positions]
         if missing:
             self.parameter_without_adam = self._flat.names[missing[0]] if self._selects else ""
@@ -270,7 +271,7 @@ class TopkExchange(Exchange):
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
         """Apply the summed top-k elements to the weights or the gradient. Collective.
 
-        What was not sent becomes the error-feedback residual. Without `keep`, the step is
+        The unsent elements become the error-feedback residual. Without `keep`, the step is
         discarded.
 
         The sent values of unused parameters still contained weight decay and momentum, so these
@@ -332,7 +333,7 @@ class TopkExchange(Exchange):
             self.adam_rule.set_squares(self._rollback_squares_F)
             self.adam_rule.discard_sum()
         self.drop_residual_snapshot()
-        if self._armed:  # k was chosen for a step number that no longer holds
+        if self._armed:  # choose k again for the restored step number
             self.arm(self._lr)
 
     def drop_residual_snapshot(self) -> None:
@@ -418,13 +419,14 @@ class TopkExchange(Exchange):
         if self.adam_rule:
             squares_F = torch.zeros_like(self.adam_rule.squares_F)
             saved = state.tensors.get("mean_squares")
-            # They start anew if the matrices have changed, with FSDP's shards or `dense_below`.
+            # The running means restart from zero if the compressed matrices have changed, which
+            # happens with other FSDP shards or another `dense_below`.
             if saved and saved.shape == squares_F.shape:
                 squares_F.copy_(saved.tensor)
             self.adam_rule.set_squares(squares_F)
 
     def _update_adam_rule(self) -> None:
-        """Show the rule for Adam the sum that has just been written to the gradient. Local."""
+        """Pass the summed gradient of this step to `adam_rule`. Local."""
         if not (self.adam_rule and self._selects):
             return
         densities: dict[int, float] = {}
@@ -439,7 +441,7 @@ class TopkExchange(Exchange):
 
     @property
     def _accumulates(self) -> bool:
-        """True if a custom loop has exchanged an earlier pass of the same optimizer step."""
+        """True if a custom loop has already exchanged a gradient in this optimizer step."""
         if self._rollback is None:
             return False
         snapshot_step, _ = self._rollback
@@ -471,7 +473,8 @@ class TopkExchange(Exchange):
     def _start_dense_gpu_bucket(self, sums: GpuDenseSums, bucket: int) -> None:
         """Launch a bucket's NCCL all-reduce from this thread, or else defer it to `finish`."""
         if self._divisor is not None:
-            # A rank without a loss sends its count only after the others' backward pass has ended.
+            # The divisor cannot be awaited here: a rank without a loss contributes to it only after
+            # the other ranks have finished their backward pass.
             self._deferred.append(bucket)
             return
         task = self._sum_bucket(bucket)
@@ -599,7 +602,10 @@ class TopkExchange(Exchange):
                 shard.sparse.revert_step(frozen)
 
     def _discard_step(self) -> None:
-        """Revert the sparse collectives' own residuals; the others have not changed yet. Local."""
+        """Revert the sparse collectives' own residuals after a skipped step. Local.
+
+        The error-feedback residuals need no reverting, since only `_commit_residuals` changes them.
+        """
         for shard in self._shards.local:
             if shard is not None and shard.sparse is not None:
                 shard.sparse.revert_step(None)
@@ -641,7 +647,7 @@ class TopkExchange(Exchange):
         """Write one bucket's sum to `target`, from wherever its collective has left it. Local."""
         is_dense = self._policy.is_dense[bucket]
         if borrowed := self._find_borrowed(bucket):
-            # Only a rank that is alone in its group borrows, so there is one shard.
+            # `borrow_gradient` accepts only in a group of one rank, so there is a single shard.
             assert shards[0].sparse is not None
             borrowed.overwrite(shards[0].sparse.results(self._step, bucket))
             return

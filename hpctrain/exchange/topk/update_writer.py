@@ -53,7 +53,7 @@ class SummedUpdateWriter:
             self._vector_P[start:stop] = 0.0
 
     def write_batched_results(self, shards: Sequence[GradientShard], step: int) -> None:
-        """Decode a bucket's messages as a matrix and apply them, equally large shards together."""
+        """Decode and apply a bucket's messages, batching adjacent shards of equal size."""
         self.zero_gradient_range(shards[0].layout.start, shards[-1].layout.stop)
         for _, neighbors in groupby(shards, lambda shard: (shard.layout.numel, shard.k)):
             same_size = list(neighbors)
