@@ -71,7 +71,7 @@ def replace_method(
 def check_method_arguments(
     library: str, *, exchange: Any, sync: Any, groups: Any, batch: Any
 ) -> DdpMethods | None:
-    """Check the methods that a script asks of a library's loop, as `hpctrain.track` does. Local.
+    """Check `exchange=`, `sync=`, `groups=` and `batch=` as `hpctrain.track` does. Local.
 
     Raises:
         UsageError: An argument is wrong, or `batch` is given.
@@ -131,7 +131,8 @@ class FrameworkCheckpointer:
         self._manager = manager
         manager.position.has_known_end = True
         manager.checkpoints.random_replay.disable_marks()
-        # The library or a callback holds these; `AttributeCheckpointer` saves or names the others.
+        # The framework or a callback holds these kinds of objects. `AttributeCheckpointer` saves
+        # the remaining ones, or warns about them.
         assert isinstance(manager.listener, ScriptChecks)
         manager.listener.untracked.ignored_categories |= {"scheduler", "scaler", "average"}
         self.loaders = manager.loaders.values()
@@ -151,7 +152,7 @@ class FrameworkCheckpointer:
         self._manager.reporter.metrics.add_values(values, samples=1.0)
 
     def record_training_loss(self, loss: Any) -> None:
-        """Check this rank's loss of a batch for a spike, and keep it for leaders. Local."""
+        """Pass this rank's batch loss to the spike check and to rules such as `Leader`. Local."""
         self._handle.record_training_loss(loss)
 
     def equalize_replicas(self) -> None:

@@ -107,7 +107,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._logged: dict[str, Tensor] = {}
         self._is_resumed = False
         self._patches = ExitStack()
-        """Removes the patches of the trainer that `fit` has not reached."""
+        """Removes the trainer's one-time patches whose methods `fit` has not called."""
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         """Lock the output directory when `fit` starts, and prepare to resume from it. Collective.
@@ -134,7 +134,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             parts = restore.load_checkpoint_states(path, comm.rank, comm.size, stored, lazy=stored)
             state.call_load_hooks(parts)
 
-        def save_schedulers() -> None:  # StochasticWeightAveraging removes them when it resumes
+        # StochasticWeightAveraging removes the trainer's schedulers when it resumes.
+        def save_schedulers() -> None:
             self._schedulers = _get_lr_schedulers(trainer)
 
         def keep_training() -> None:  # an expired Timer would end `fit` before the model is loaded
@@ -193,9 +194,11 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
                 f"the {type(hook_state).__name__} of DDP's communication hook is not saved, so it "
                 "starts afresh after a resume. For an exact resume, leave out ddp_comm_state",
             )
-        if fetcher.length is None:  # it prefetches, to know which batch is the last one
+        if fetcher.length is None:
+            # Without a length, Lightning prefetches to find out which batch is the last.
             for loader in tracker.loaders:
-                if loader.lookahead.rng is None:  # else that is measured with the wrapper's depth
+                # For a wrapped loader, `lookahead` measures the prefetched batches instead.
+                if loader.lookahead.rng is None:
                     loader.num_prefetched = getattr(fetcher, "prefetch_batches", 0)
         self._logged = dict(trainer.callback_metrics)  # an earlier attempt has recorded these
         self._is_resumed = state.saved is not None
@@ -218,7 +221,10 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._warn_of_replaced_optimizers(trainer)
 
     def on_before_backward(self, trainer: Any, pl_module: Any, loss: Tensor) -> None:
-        """With manual optimization, give leaders the loss, which a step need not return. Local."""
+        """With manual optimization, record the loss for rules such as `Leader`. Local.
+
+        In that mode, `training_step` need not return the loss.
+        """
         if self._tracker and self._methods and not pl_module.automatic_optimization:
             self._tracker.record_training_loss(loss)
 
@@ -237,7 +243,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._tracker.equalize_replicas()
         if self._tracker and self._state and not self._state_checked:
             self._state_checked = True
-            self._state.state_dict()  # refuses now what would fail at the first save
+            # Raise now for a value that the first checkpoint could not save.
+            self._state.state_dict()
         self._log_new_metrics(trainer)
 
     def on_train_epoch_end(self, trainer: Any, pl_module: Any) -> None:
@@ -313,18 +320,19 @@ def _start_data_fetcher(
         _run_after_next_call(patches, trainer.fit_loop.epoch_loop, "reset", partial(iter, fetcher))
         return
     if state.saved:
-        tracker.reload_checkpoint_now()  # the next on_train_epoch_start is new: do not undo it
+        # Reload now, since a later reload would undo the new epoch's `on_train_epoch_start`.
+        tracker.reload_checkpoint_now()
     iter(fetcher)
 
 
 def _patch_for_resume(callback: Any, trainer: Any, *, repeats_epoch_start: bool) -> None:
     """Patch built-in Lightning callbacks whose saved state is not enough to resume. Local."""
     if isinstance(callback, lightning.callbacks.BaseFinetuning) and repeats_epoch_start:
-        # It has restored its parameter groups, and would add this epoch's a second time.
-        # So its hook is skipped once, by a stand-in that removes itself.
+        # The callback has restored its parameter groups, and would add this epoch's groups again.
+        # Its hook is therefore skipped once, by a stand-in that removes itself.
         callback.on_train_epoch_start = lambda *_: delattr(callback, "on_train_epoch_start")
     if isinstance(callback, lightning.callbacks.StochasticWeightAveraging):
-        # Its on_train_end reads this, also in a run that was complete before.
+        # The callback's `on_train_end` reads this attribute, even if the run was already complete.
         callback._accumulate_grad_batches = trainer.accumulate_grad_batches
 
 

@@ -43,7 +43,8 @@ def run_save_hooks(trainer: Any) -> dict[str, Any]:
     checkpoint |= context | {"state_dict": module.state_dict()}
     trainer.precision_plugin.on_save_checkpoint(checkpoint)
     for callback in trainer.callbacks:
-        # Its hook adds a masked copy of the model, which `track` saves with the masks.
+        # ModelPruning's hook would add a masked copy of the model, but `track` already saves the
+        # model with its masks.
         if not isinstance(callback, lightning.callbacks.ModelPruning):
             callback.on_save_checkpoint(trainer, module, checkpoint)
     module.on_save_checkpoint(checkpoint)

@@ -1,6 +1,6 @@
 """Save and restore a Lightning trainer's loop counters, callbacks and logged metrics.
 
-It is restored in three stages:
+The trainer's state is restored in three stages:
 
 1. The load hooks run where Lightning calls them for `ckpt_path`, after `setup`.
 2. The counters of the loops return when training starts.
@@ -61,7 +61,8 @@ class LightningTrainerState:
         trainer = self._trainer
         saved = deserialize_state_dict(parts[COMPONENT_NAME])
         for callback in self._default_dir_callbacks:
-            # The default follows the logger's version; in a new folder it would forget its best.
+            # The default folder changes with the logger's version. In a new folder, the callback
+            # would lose its record of the best checkpoints.
             folder = saved[SAVE_HOOKS_KEY]["callbacks"].get(callback.state_key, {}).get("dirpath")
             if folder and os.path.isdir(folder):
                 callback.dirpath = folder
@@ -123,7 +124,8 @@ class LightningTrainerState:
     def state_dict(self) -> dict[str, Any]:
         """Return the trainer's loop counters, callback states and logged metrics.
 
-        The result is empty until `snapshot_attributes` is called, as save hooks may fail before.
+        The result is empty until `snapshot_attributes` is called, because the save hooks may fail
+        before training has started.
 
         Raises:
             UsageError: A hook has stored a value that a checkpoint cannot hold.
@@ -145,7 +147,7 @@ class LightningTrainerState:
             "pruned": checkpoint.list_pruned_tensors(module),
             "lottery": checkpoint.replace_tensors_with_names(lottery, module),
         }
-        # Raises unless these are plain values, which stage 1 needs.
+        # Raise unless these entries are plain values, which `call_load_hooks` needs.
         serialize([state[SAVE_HOOKS_KEY], state["data"]], "Lightning's checkpoint")
         return state
 
@@ -193,7 +195,8 @@ class LightningTrainerState:
         lottery = checkpoint.replace_names_with_tensors(state.get("lottery", []), tensors)
         for weight, saved in zip(checkpoint.lottery_ticket_weights(trainer), lottery, strict=False):
             weight.data = saved  # ModelPruning shares this memory with the model once it rewinds
-        epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])  # undo its reset
+        # Lightning has reset the epoch loop, so load its state again.
+        epoch_loop.on_load_checkpoint(state["loops"]["epoch_loop.state_dict"])
         if self.resumes_mid_epoch and epoch_loop.batch_progress.current.ready:
             _load_epoch_metric_state(trainer, state.get("epoch_sums", {}))
         self.saved = None

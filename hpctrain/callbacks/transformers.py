@@ -113,7 +113,7 @@ def track(
     callback = _ResumeCallback(trainer, comm, methods, lock, options, diversity)
     trainer.add_callback(callback)
     callback.patch("training_step", callback.watch_losses(trainer.training_step))
-    callback.patch("get_resumed_dataloader", lambda loader, batches: loader)  # it resumes itself
+    callback.patch("get_resumed_dataloader", lambda loader, batches: loader)  # already resumed
     if lock.run.checkpoint is None:
         return None
     stored = restore.load_checkpoint_scalars(lock.run.checkpoint.path)["trainer"]
@@ -200,7 +200,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
     def follow_new_epoch_length(self) -> None:
         """Make the Trainer resume in the saved epoch, although epochs have another length. Local.
 
-        It would divide the old step count by the new length.
+        By default, the Trainer would divide the old step count by the new epoch length.
         """
         trainer = self._trainer
         init_state = trainer._init_training_state
@@ -220,7 +220,8 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         if args.max_steps <= 0:  # training by epochs; with max_steps, the old count stays
             state.global_step = int(state.epoch) * self._steps_per_epoch
             state.global_step += loader.batch // n_accumulated
-            if self._ended:  # possibly inside an epoch, whose rest the loader has dropped
+            if self._ended:
+                # Training may have ended inside an epoch, whose remaining batches were dropped.
                 state.global_step = math.ceil(state.epoch * self._steps_per_epoch)
         step_in_epoch = state.global_step % self._steps_per_epoch
         loader.resume_at(step_in_epoch * n_accumulated)
@@ -268,7 +269,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             scheduler, LambdaLR
         )
         if self._steps_per_epoch and is_default_scheduler:
-            # The Trainer has made it for the new length, so it only has to follow the step count.
+            # The Trainer has built the scheduler for the new length, so only its step must change.
             def load_moved(saved: dict[str, Any]) -> None:
                 scheduler.load_state_dict(saved)
                 scheduler.last_epoch = state.global_step
@@ -295,10 +296,12 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         (tracked,) = self._tracker.loaders
         if self._steps_per_epoch and _transformers.trainer_utils.has_length(loader):
             self._align_step_and_loader(args, state, tracked)
-            if is_default_scheduler:  # after a loop's end, nothing need be restored a second time
+            if is_default_scheduler:
+                # Set the step here, since a checkpoint from a loop's end may not be loaded again.
                 scheduler.last_epoch = state.global_step
         if self._ended:
-            self._tracker.reload_checkpoint_now()  # the next on_epoch_begin is new: do not undo it
+            # Reload now, since a later reload would undo the new epoch's `on_epoch_begin`.
+            self._tracker.reload_checkpoint_now()
             self._ended = False
         if self._stopped_early or state.global_step >= state.max_steps:
             control.should_training_stop = True  # the Trainer reads this only after an epoch
@@ -328,7 +331,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         def watched_step(*args: Any, **kwargs: Any) -> Any:
             loss = training_step(*args, **kwargs)
             if self._tracker and loss.numel() == 1:
-                # The Trainer has divided it by the number of batches in this update.
+                # The Trainer has divided the loss by the number of batches in this update.
                 n_batches = getattr(self._trainer, "current_gradient_accumulation_steps", 1)
                 self._tracker.record_training_loss(loss * n_batches)
             return loss
@@ -405,7 +408,8 @@ def _resume_iterable_dataset_epoch(
 ) -> None:
     """Run an epoch over an iterable dataset from the loader's saved position. Collective.
 
-    Without a length the Trainer resumes in epoch 0, and would repeat the orders of earlier epochs.
+    For a dataset without a length, the Trainer resumes in epoch 0, and would repeat the sample
+    orders of earlier epochs.
     """
     epochs = {"epoch": loader.num_passes, "epochs_trained": loader.num_passes}
     run_epoch(**arguments | epochs | {"steps_trained_in_current_epoch": loader.batch})

@@ -167,7 +167,8 @@ class AttributeCheckpointer:
             for attribute, (value, on_gpu) in state[name].items():
                 moved = _move_to_device(value, device if on_gpu else "cpu")
                 _restore_attribute(objects[name], attribute, moved)
-                self._initial.get(name, {}).pop(attribute, None)  # later checkpoints need it too
+                # Count the attribute as changed, so that later checkpoints save it too.
+                self._initial.get(name, {}).pop(attribute, None)
         for metric in metrics.values():
             metric._computed = None  # drops the cached result
 

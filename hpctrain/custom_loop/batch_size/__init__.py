@@ -1,7 +1,7 @@
 """Gradient diversity and an adaptive batch size in scripts: `track(..., diversity=, batch=)`.
 
-    setup.py          builds what the arguments ask for
-    arguments.py      checks the arguments, and refuses what cannot be combined
+    setup.py          builds the measurement or the adaptive batch size
+    arguments.py      checks the arguments, and refuses unsupported combinations
     measurement.py    counts and times the updates, and logs the estimate
     adaptation.py     asks the policy for each update's batch size
     diversity.py      sketches each rank's gradient during the backward pass

@@ -65,7 +65,7 @@ class GradientAccumulator:
         self._cleanup = ExitStack()
         if model.ddp is not None:
             note = torch.compiler.disable(self._note_sync_mode)
-            # First, to see the script's flag and not that of `ddp/lone_rank.py`.
+            # This hook runs first, to read DDP's sync flag before `ddp/lone_rank.py` changes it.
             self._cleanup.enter_context(model.ddp.register_forward_pre_hook(note, prepend=True))
         ends = Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
         subscribe = model.hooks.subscribe
@@ -73,7 +73,8 @@ class GradientAccumulator:
         self._cleanup.callback(subscribe(Stage.OVERRIDE, {Event.BEFORE_UPDATE: self._scale_lr}))
         self._cleanup.callback(subscribe(Stage.RESTORE, dict.fromkeys(ends, self._restore_lr)))
         for member in model.hooks.given:
-            torch_compat.mark_optimizer_stepped(member)  # a scheduler may now step before it
+            # Avoid torch's warning about a scheduler that steps before its optimizer.
+            torch_compat.mark_optimizer_stepped(member)
 
     def begin_update(self, passes: int, lr_factor: float) -> None:
         """Start an update of `passes` backward passes, with this factor on the learning rate."""
@@ -114,7 +115,9 @@ class GradientAccumulator:
                     "loop's own accumulation"
                 )
             return True
-        self._without_sync.close()  # the first pass of a static graph has a context of its own
+        # Enter `no_sync` anew for each pass, since a static graph's first pass needs another
+        # context.
+        self._without_sync.close()
         if self.passes_done < self.passes - 1:
             self._without_sync.enter_context(self._no_sync())
         self._gradients.record()
@@ -162,7 +165,10 @@ class GradientAccumulator:
                 parameter.grad.div_(self.divisor / self.weigh_batch())
 
     def _divide(self, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor, ...] | None:
-        """Divide a new gradient by the number of passes, if the earlier ones are still there."""
+        """Divide a new gradient by the number of passes.
+
+        Raises `UsageError` if the loop has changed the gradients that were accumulated so far.
+        """
         self._gradients.on_gradient()
         # After an update's first pass, nothing but autograd may change the gradients.
         if self.passes_done and self._gradients.changed:
@@ -212,5 +218,6 @@ def _find_grad_node(parameter: Tensor) -> Any:
     if not is_plain or not (parameter.is_floating_point() or parameter.is_complex()):
         return None
     node = get_gradient_edge(parameter.requires_grad_(True)).node
-    parameter.requires_grad_(False)  # it keeps the node for as long as somebody holds that
+    # A frozen parameter keeps its node as long as the caller holds a reference to the node.
+    parameter.requires_grad_(False)
     return node

@@ -69,7 +69,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         self._log_decision = log_decision
         if (restored := self._controller.decision) is None:
             self._decide()
-        else:  # the resume has removed the lines from this step on
+        else:
+            # The resume has removed the log's lines from this step on, so log the decision again.
             reason = f"resumes with {self._round_to_passes(restored).batch_global}"
             self._log(replace(restored, reason=reason), announce=False)
         self._begin_update()
@@ -124,7 +125,8 @@ class AdaptiveBatchSize(DiversityMeasurement):
         super().load_state(state)
         counters = state.counters
         self._clock.step = self._updates
-        if "reference_batch" in counters:  # else the earlier job has only measured
+        # The key is missing if the earlier job ran without a batch size policy.
+        if "reference_batch" in counters:
             self._reference_batch = int(counters["reference_batch"] or 0)
             self._controller = self._build_controller(self._policy)
             self._controller.load_state(state.below("policy"))
@@ -134,7 +136,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
     @property
     def _script_lr(self) -> float:
-        """The learning rate of the first parameter group that is not held still by a rate of 0."""
+        """The first nonzero learning rate among the optimizer's parameter groups."""
         rates = (float(group["lr"]) for group in self._loop.model.optimizer.param_groups)
         return next((rate for rate in rates if rate != 0), 0.0)
 
@@ -212,7 +214,9 @@ class AdaptiveBatchSize(DiversityMeasurement):
 
 
 def _weigh_batch(loaders: list[PositionTrackingLoader]) -> float:
-    """Return the share of a full batch that the current one has. Only the last can be short.
+    """Return the current batch's size as a fraction of a full batch.
+
+    Only the last batch of an epoch can be smaller.
 
     If the loop reads several loaders at once, the first of them counts, as for the batch size.
     """

@@ -20,7 +20,7 @@ _LR_SCALINGS = ("none", "linear", "sqrt", "adascale")
 
 @dataclass(frozen=True)
 class BatchOptions:
-    """What a script wants measured, and how its batch size is to change."""
+    """The script's settings for measuring gradient diversity and adapting the batch size."""
 
     policy: BatchTable | None
     """The batch size policy; None if the script only measures."""

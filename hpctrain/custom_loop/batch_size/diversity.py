@@ -1,4 +1,7 @@
-"""Measures the gradient diversity of a script, whoever averages its gradients.
+"""Measures a script's gradient diversity, independently of how its gradients are averaged.
+
+A sketch is a short random projection of a gradient, computed with seeded random signs. The gradient
+noise is estimated from the differences between the sketches of groups of samples.
 
 On a measured update, a hook on each parameter adds the gradient of every backward pass to a sketch,
 before it is accumulated, averaged, compressed or clipped. So the measurement needs no copy of the
@@ -43,7 +46,7 @@ class _OptimizerSketch:
         self.restart(0)
 
     def restart(self, seed: int) -> None:
-        """Forget all gradients, and use the signs of this seed."""
+        """Clear the sketch, and draw its random signs from `seed`."""
         self.sketch.restart(seed)
         self.seen: set[Tensor] = set()
         """The parameters that the latest backward pass has reached."""
@@ -63,7 +66,7 @@ class LoopDiversityMonitor(NoiseHistory):
 
     Args:
         comm: All ranks.
-        hooks: Those of the model. The gradients of the given optimizers are measured.
+        hooks: The model's optimizer hooks. The gradients of `hooks.given` are measured.
         follows_steps: True if `end_update` follows the optimizers' steps. Only the gradients that
             each has applied are then measured.
         scaled: Measure in the optimizer's metric instead of the Euclidean one.
@@ -132,7 +135,8 @@ class LoopDiversityMonitor(NoiseHistory):
         if self.comm.size > 1:
             number = update
         else:
-            number = update // 2  # two updates may be compared, so they need the same signs
+            # Consecutive updates may be compared, so each pair shares the seed of its sketches.
+            number = update // 2
         self._follow_schedule(number, self._min_interval)
         too_early = self._scaled and update < optimizer_metric.WARMUP_STEPS
         self._seed = None
@@ -165,7 +169,8 @@ class LoopDiversityMonitor(NoiseHistory):
             parts = [part for part in parts if part.is_applied]
         parts = [part for part in parts if part.sketch.sums_M is not None]
         if not parts:
-            samples = 0.0  # without a gradient, this rank is no group
+            # A rank without a gradient does not count as a group of samples.
+            samples = 0.0
         if self.comm.size > 1:
             total = self._sum_sketches(parts)
             self._reducer.start_allreduce(total, samples / scale, samples)
@@ -202,7 +207,7 @@ class LoopDiversityMonitor(NoiseHistory):
         return self._throttle.interval * self._min_interval
 
     def _sum_sketches(self, parts: Sequence[_OptimizerSketch]) -> GradientRandomProjection:
-        """Add the optimizers' sketches to the first, which becomes that of the whole gradient."""
+        """Add all optimizers' sketches to the first one, and return that sum."""
         if not parts:
             return self._parts[0].sketch  # not read, because a rank without samples sends zeros
         total = parts[0].sketch
@@ -256,7 +261,8 @@ class LoopDiversityMonitor(NoiseHistory):
         if part.is_applied:
             return
         began = time.perf_counter()
-        if parameter in part.seen:  # its second gradient comes from a new backward pass
+        # A second gradient for the same parameter means that a new backward pass has begun.
+        if parameter in part.seen:
             self._begin_pass(part)
         part.seen.add(parameter)
 
@@ -304,14 +310,16 @@ class LoopDiversityMonitor(NoiseHistory):
         assert self._seed is not None
         began = time.perf_counter()
         by_part = [part.copy_passes_to_host() for part in parts]
-        self._measuring_s -= time.perf_counter() - began  # the GPU was computing the update
+        # The copy has waited for the GPU's training work, which is not measuring time.
+        self._measuring_s -= time.perf_counter() - began
 
         pass_counts = {len(passes_KM) for passes_KM in by_part}
         if len(pass_counts) > 1:
             # The optimizers' passes cannot be matched, so the whole update is one group.
             by_part = [passes_KM.sum(0, keepdims=True) for passes_KM in by_part]
         passes = np.sum(by_part, axis=0)
-        # The K passes add up to the scaled mean gradient, so each is 1 / K of its own mean.
+        # The K passes add up to the scaled mean gradient, so multiplying a pass by K / loss_scale
+        # gives the mean gradient of its own samples.
         means_KM = passes * (len(passes) / loss_scale)
 
         if len(passes) == 1:

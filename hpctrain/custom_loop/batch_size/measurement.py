@@ -31,7 +31,7 @@ from hpctrain.transport.control_allreduce import StepStatsAllreduce, SummedStepS
 
 @dataclass(frozen=True)
 class ScriptLoop:
-    """What measuring and adapting need of a script and its handle."""
+    """The objects of a script that are needed to measure diversity and adapt the batch size."""
 
     comm: Communicator
     model: CheckpointedModel
@@ -127,11 +127,11 @@ class DiversityMeasurement:
         """Note that `sync.backward(loss, samples)` averages over all passes by itself. Local."""
 
     def collect_metrics(self) -> dict[str, Any]:
-        """Return the estimate and the batch size that would pay, for the metrics file. Local."""
+        """Return the noise estimate and the suggested batch size for the metrics file. Local."""
         metrics: dict[str, Any] = self._monitor.collect_metrics()
         times = self._time_model.step_times
         if metrics and times:
-            # Without an estimate of the bound, the lower end of its interval stands in.
+            # Without an estimate of the batch size bound, use the lower end of its interval.
             batch_bound = metrics["bs_bound"] or metrics["bs_low"]
             metrics["batch_suggested"] = max(round(optimal_batch_size(batch_bound, times)), 1)
         return metrics
@@ -160,7 +160,7 @@ class DiversityMeasurement:
 
     @property
     def _counted_samples(self) -> int:
-        """The samples of all ranks so far, if they have batches as large as this rank's."""
+        """The samples of all ranks so far, assuming that all ranks have equal batch sizes."""
         return sum(loader.samples for loader in self._loaders) + self._input_samples
 
     def _samples_of_update(self) -> int:
@@ -213,7 +213,7 @@ class DiversityMeasurement:
         if synchronizer := self._loop.model.synchronizer:
             totals.sync_s = synchronizer.elapsed_s
         self._message.start_sum_allreduce(totals)
-        # These two cover one interval, whereas the times are running totals.
+        # The loss and the sample count cover one interval, whereas the times are running totals.
         totals.loss = 0.0
         totals.samples = 0.0
 

@@ -25,8 +25,8 @@ def _step_scheduler(scheduler: LRScheduler, count: int) -> None:
 class ScheduleFollower:
     """Steps the schedulers that a loop steps only after updates once per batch instead. Local.
 
-    A scheduler counts as such if it has advanced after both of the last two updates that did not
-    end an epoch, so one that is stepped once per epoch is left alone.
+    A scheduler is taken to step per update if it has advanced after each of the last two updates
+    that did not end an epoch. A scheduler that steps once per epoch is thus left alone.
 
     Args:
         objects: The objects that the script has given to `track`.
@@ -62,7 +62,8 @@ class ScheduleFollower:
             advance = scheduler.last_epoch - position
             if after_update and epoch == self._epoch:
                 is_first_update = not advances and advance == scheduler.last_epoch
-                if is_first_update:  # its other batches passed before the advance was known
+                if is_first_update:
+                    # The steps per update are known only now, so catch up on the earlier batches.
                     _step_scheduler(scheduler, advance * (self._n_batches - 1))
                 advances.append(advance)
                 del advances[:-2]  # keep the last two
@@ -74,13 +75,13 @@ class ScheduleFollower:
         self._n_batches = 1 if after_update else self._n_batches + 1
 
     def state(self) -> State:
-        """Return what is known about the schedulers, for a checkpoint."""
+        """Return the observed step counts of the schedulers, for a checkpoint."""
         known = [self._positions, self._advances, self._epoch, self._n_batches]
         steps = [scheduler.last_epoch for scheduler in self._schedulers]
         return State(counters={"known": json.dumps(known), "steps": json.dumps(steps)})
 
     def load_state(self, state: State) -> None:
-        """Restore what was known about the schedulers, unless their number has changed."""
+        """Restore the observed step counts, unless the number of schedulers has changed."""
         positions, advances, epoch, self._n_batches = json.loads(str(state.counters["known"]))
         if len(advances) == len(self._schedulers):
             if positions:  # on another world size, the schedulers may have been moved

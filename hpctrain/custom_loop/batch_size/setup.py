@@ -23,7 +23,7 @@ def plan_measurement(
     Returns None if the arguments ask for nothing. Local.
 
     Raises:
-        UsageError: They do not fit the script; the message says what does.
+        UsageError: The arguments do not fit the script; the message names an alternative.
     """
     model = loop.model
     sharded = is_sharded(loop.model.user_model)

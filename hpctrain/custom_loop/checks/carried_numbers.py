@@ -78,7 +78,8 @@ class CarriedNumbersCheck:
             if not is_library_frame(frame):
                 scope, loops = _find_running_loops(frame)
                 if in_resumable_loop:
-                    # A resumed script repeats the loops around it, such as one over folds.
+                    # A resumed script repeats the loops around the resumable one, such as a loop
+                    # over folds, so they are not checked.
                     start = self._lines_at_start.get(id(frame), 0)
                     loops = [loop for loop in loops if start < loop.body[0].lineno]
                 else:
@@ -87,7 +88,8 @@ class CarriedNumbersCheck:
                     lost.update(self._find_lost_numbers(loop, scope, frame))
                     self._warn_of_carried_orders(loop, frame)
             if not in_resumable_loop:
-                break  # only the loop that reads the loader skips anything
+                # Without `epochs` or `steps`, a resume shortens only the loop over the loader.
+                break
         if names := sorted(lost - self._reported):
             self._reported |= lost
             self._warn("state", _format_warning(names))
@@ -120,7 +122,7 @@ class CarriedNumbersCheck:
             for node in ast.walk(function)
             if isinstance(node, (ast.Assign, ast.AugAssign, ast.AnnAssign))
         ]
-        # A copy of saved state is as good as the state: step = state["step"].
+        # A variable that is copied from saved state is restored too: step = state["step"].
         restored: set[str] = set()
         for node in set(assignments).intersection(ast.walk(scope)):
             if node.lineno < loop.lineno and self._reads_saved_state(node, frame):
@@ -203,7 +205,7 @@ def _find_timers(assignments: Collection[ast.stmt], frame: FrameType) -> set[str
 
 
 def _may_be_time(name: str, frame: FrameType) -> bool:
-    """Return False for what is only named after the time, such as a dated log folder."""
+    """Return True if a variable's type can hold a time, unlike a dated folder name."""
     value = look_up_variable(ast.parse(name, mode="eval").body, frame, None)
     return isinstance(value, Real | Tensor | datetime | timedelta | None)
 

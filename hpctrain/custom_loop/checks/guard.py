@@ -17,7 +17,7 @@ _failed: set[object] = set()
 def never_raises(check: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result | None]:
     """Make a check return None if it fails, and log its first error.
 
-    Checks read other people's code and the interpreter's internals, which may hold any surprise.
+    Checks inspect user code and the interpreter's internals, so they can fail unexpectedly.
     """
 
     @functools.wraps(check)

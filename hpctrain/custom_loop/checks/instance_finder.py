@@ -30,8 +30,8 @@ class InstanceFinder:
         if self._counts == [*counts, len(self._found)]:
             return []
         candidates = gc.get_referrers(*kinds)
-        # gc.freeze() hides objects from that search, and with an instance also its older class.
-        # Asking gc.get_freeze_count() instead would walk through all frozen objects.
+        # gc.freeze() hides objects from `get_referrers`. If an instance is frozen, so is its class,
+        # so test the classes. gc.get_freeze_count() would walk through all frozen objects.
         visible = set(map(id, candidates))
         # A class's `__mro__` refers to it, so the search finds that tuple unless it is frozen.
         is_frozen = any(id(base.__mro__) not in visible for base in self._bases)

@@ -1,4 +1,4 @@
-"""Reads the source of a script's loops, for the warnings about what a resume would change.
+"""Analyzes the source of a script's loops, to warn about state that a resume would lose.
 
 A variable is named by its source text, such as `step`, `self.step` or `sums['loss']`.
 """

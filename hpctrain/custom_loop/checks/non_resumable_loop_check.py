@@ -293,7 +293,8 @@ def _callee_name(call: ast.Call) -> str:
 def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
     """Return an expression for the tracked loader in a call such as `enumerate(tqdm(loader))`.
 
-    It is "loader.loader" if only a wrapper's loader is tracked, and "track" if none is in sight.
+    The result is "loader.loader" if the tracked loader is inside a wrapper, and "track" if no
+    single tracked loader is found.
     """
 
     def is_tracked(value: object) -> bool:

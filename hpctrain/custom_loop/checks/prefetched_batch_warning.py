@@ -51,7 +51,8 @@ def warn_on_prefetched_batches(
     names = _loop_carried_variables(loop) if loop else None
     iterators = _find_sequence_iterators(loop, frame) if loop else None
     for done, step in enumerate(steps):
-        is_after_first_step = done == 1  # only then do the variables show what a step leaves
+        # The values that one step leaves for the next exist only after the first step.
+        is_after_first_step = done == 1
         if is_after_first_step and iterators:
             _warn_of_kept_iterators(iterators, frame, warn)
             iterators.clear()  # they would keep their data alive

@@ -1,4 +1,4 @@
-"""Runs each check at its moment of a tracked loop."""
+"""Calls each check at the appropriate point of a tracked training loop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
 
 class ScriptChecks(LoopListener):
-    """Warns of what a resume of the manager's run would lose, until that run closes. Local."""
+    """Warns about state that a resume would lose, until the run closes. Local."""
 
     def __init__(self, manager: ResumeManager) -> None:
         self._state = state = manager.state

@@ -66,7 +66,8 @@ class UnsavedStateChecker:
     def check_new_objects(self) -> None:
         """Look for schedulers and scalers that the script has created since the last call."""
         for scheduler in filter(_is_scheduler, self._watch_unsaved_objects() or ()):
-            self.on_scheduler_step(scheduler)  # its constructor has made the first step
+            # A scheduler's constructor has already made its first step.
+            self.on_scheduler_step(scheduler)
 
     @never_raises
     def _watch_unsaved_objects(self) -> list[Any]:

@@ -1,1 +1,1 @@
-"""What all parts of a script's loop use: ranks, collectives, arguments and the watchdog."""
+"""Shared code for custom training loops: ranks, collectives, arguments and the watchdog."""

@@ -18,8 +18,8 @@ from hpctrain.transport.failure_detection.failure_reports import (
 class _ExitCodeRecorder:
     """Records the code of a `SystemExit`, and clears it again if the script catches the exception.
 
-    The marker lives in the exception. One that was caught is freed while the script is running. One
-    that ends the script is freed by the interpreter, when no Python frame is left, or even later.
+    The recorder is stored in the exception and freed with it. A caught exception is freed while the
+    script is running. An uncaught one is freed only when no Python frame is left.
     """
 
     def __init__(self, error: SystemExit) -> None:
@@ -41,7 +41,8 @@ def patch_exit_to_record_code() -> None:
     `hpctrain run` also sees a plain `raise SystemExit`; otherwise see `record_system_exit`.
     """
     for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
-        if hasattr(module, name):  # `python -S` lacks the last two
+        # `python -S` does not define `exit` and `quit`.
+        if hasattr(module, name):
             setattr(module, name, _exit_and_record)
 
 

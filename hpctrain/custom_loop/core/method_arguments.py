@@ -1,7 +1,7 @@
 """Checks the arguments with which a script chooses methods: `exchange`, `sync`, `batch` and others.
 
-`track` saves any other keyword argument in checkpoints, and in release 0.2.0 it did so under these
-names too. So a value that can be saved is still taken as an object to save.
+`track` saves every other keyword argument in checkpoints. Release 0.2.0 also saved objects that
+were passed under these names, so a value that can be saved is still treated as such an object.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class DdpMethods:
 
 
 def _check_rule_keys(rule: RuleTable) -> None:
-    """Refuse keys that need what only the built-in trainer knows, such as the number of epochs."""
+    """Refuse rule settings that only the built-in trainer supports, such as epoch schedules."""
     problem = ""
     if rule.own_pace:
         problem = (

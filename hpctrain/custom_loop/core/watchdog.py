@@ -29,7 +29,7 @@ _WARN_S = 60.0
 _HEARTBEAT_S = 2.5
 _UNEVEN_WARN_S = 10.0
 _UNEVEN_ABORT_S = 30.0
-"""Seconds that all replicas must have waited before unequal step counts warn, and abort."""
+"""Seconds that replicas with unequal step counts may all wait before a warning and an abort."""
 
 
 class SyncPoint(enum.IntEnum):
@@ -77,7 +77,7 @@ class TrainingLoopWatchdog(Watchdog):
         self._torch_timeout_s = torch_timeout_s()
         self._wait_seen_at_s = time.monotonic()
         self._gpu_wait: tuple[torch.device, torch.cuda.Event, float] | None = None
-        """The GPU, an event behind its latest collective, and the time at which that was queued."""
+        """The GPU, an event recorded after its latest collective, and the time of recording."""
         self._report_from_s = _WARN_S
         self._reported_s = 0.0
         self._uneven_reported = False
@@ -135,7 +135,8 @@ class TrainingLoopWatchdog(Watchdog):
         if not is_still_in_same_wait(self._main_thread):
             self._wait_seen_at_s = now_s
         wait_s = now_s - self._wait_seen_at_s
-        if status.idle_s >= self._warn_s:  # this thread leaves the GPU of a healthy run alone
+        # Query the GPU from this thread only if training has already stalled.
+        if status.idle_s >= self._warn_s:
             wait_s = max(wait_s, self._measure_gpu_wait_s())
         return replace(
             status,
@@ -158,7 +159,8 @@ class TrainingLoopWatchdog(Watchdog):
         if self.replica_handle_name and len(positions) == self._comm.size:  # on rank 0 only
             self.detect_uneven_step_deadlock(positions)
         if stall is None:
-            # An evaluation that recurs in every epoch is reported once, and a real hang later.
+            # Raise the threshold to twice the last reported pause, so that a recurring evaluation
+            # is reported only once, but a real hang still is.
             self._report_from_s = max(self._report_from_s, 2 * self._reported_s)
             self._last_key = None
         elif limit := self._describe_expired_timeout(stall):

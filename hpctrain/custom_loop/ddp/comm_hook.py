@@ -45,8 +45,8 @@ _LOCAL_HOOKS: set[int] = set()
 def exchange_bucket(state, bucket):  # type: ignore[no-untyped-def] # noqa: ANN001, ANN201 - see below
     """Pass a bucket to the reducer with the number `state`, or all-reduce it as DDP does.
 
-    DDP cannot remove a hook, so the latter is what happens after the training has ended. DDP
-    refuses a hook whose annotations are strings, so this one has none.
+    DDP cannot remove a hook, so this hook does a plain all-reduce after the training has ended. It
+    has no type annotations, because DDP refuses annotations that are strings.
     """
     reducer = _REDUCERS.get(state)
     world: Any = None  # the default process group
@@ -86,7 +86,7 @@ class DdpGradientReducer(LoopExchange):
         flat: The parameters that it reduces.
         config: A configuration from `hpctrain.exchange` that yields gradients without delay.
         comm: The ranks that hold the same parameters.
-        hooks: Those of the model's optimizers.
+        hooks: The hooks on the model's optimizers.
         torch_ranks: The ranks of `comm` in torch.distributed.
         script_groups: The process groups that NCCL needs for these ranks.
         replica_of_rank: The replica index of each of the job's ranks.
@@ -127,7 +127,7 @@ class DdpGradientReducer(LoopExchange):
         """The parameters whose `.grad` is still NaN from an earlier overflow. DDP passes these on
         again, and they must not spoil the gradients of another optimizer."""
         self._probe: nn.Parameter | None = None
-        """The parameter whose gradient shows by how much the loop clips."""
+        """The parameter whose gradient is used to infer the loop's gradient clipping factor."""
         self._hooks = []
         if self.has_residual:
             self._hooks = [
@@ -142,7 +142,7 @@ class DdpGradientReducer(LoopExchange):
 
     @torch.no_grad()
     def reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
-        """Start to average one of DDP's buckets, and finish all with the last. Collective."""
+        """Start averaging a DDP bucket; at the last bucket, wait for all results. Collective."""
         buffer = bucket.buffer()
         future: Any = torch.futures.Future(devices=None if buffer.is_cpu else [buffer.device])
         if self._is_local or self._number in _LOCAL_HOOKS:
@@ -160,7 +160,8 @@ class DdpGradientReducer(LoopExchange):
                 gradient_N = torch.zeros_like(gradient_N)
             self.flat.put_gradient(parameter, gradient_N, 1.0 / self.comm.size, self.exchange)
             self._n_delivered += 1
-            # For the next pass. All ranks have the same DDP buckets, in the order of backward.
+            # Record the gradient order for the next pass. DDP's buckets are the same on all ranks,
+            # and follow the order of the backward pass.
             self.flat.arrival_order[self.flat.positions[parameter]] = len(self._buckets)
         # In the first pass of a static graph, no bucket is marked as the last.
         if bucket.is_last() or self._n_delivered == len(self.flat.parameters):
@@ -203,7 +204,8 @@ class DdpGradientReducer(LoopExchange):
         self._buckets = []
         for bucket, future in buckets:
             for parameter, gradient_N in _split_bucket(bucket):
-                if factor is None:  # torch skips the copy of a lent gradient onto itself
+                if factor is None:
+                    # If the exchange worked directly in DDP's bucket, torch skips this copy.
                     gradient_N.copy_(self.flat.get_gradient(parameter))
                 else:
                     torch.mul(self.flat.get_gradient(parameter), factor, out=gradient_N)
@@ -216,7 +218,8 @@ class DdpGradientReducer(LoopExchange):
     def _agree_on_unused_parameters(self) -> list[int]:
         """Return the parameters that no rank has a gradient for. Collective.
 
-        DDP drops the result for these, so their residuals must not be sent.
+        DDP ignores the averaged gradients of unused parameters, so their error-feedback residuals
+        must not be sent.
         """
         if not (self.has_residual and self._may_have_unused):
             return []

@@ -57,9 +57,10 @@ class DdpFlatModel(FlatModel):
     def put_gradient(
         self, parameter: nn.Parameter, gradient_N: Tensor, factor: float, exchange: Exchange
     ) -> None:
-        """Lend the exchange a parameter's part of a DDP bucket times `factor`, or else copy that.
+        """Pass a parameter's gradient from a DDP bucket to the exchange, scaled by `factor`.
 
-        An exchange that has all gradients of one of its own buckets then starts to send that.
+        The exchange uses DDP's memory if it can; otherwise the gradient is copied into the flat
+        vector. The exchange starts to send each of its own buckets once that bucket is complete.
         """
         position = self.positions[parameter]
         target_N = self.grads_P[self.slices[position]]
@@ -84,7 +85,7 @@ class DdpFlatModel(FlatModel):
     def register_gradient_hook(
         self, position: int, hook: Callable[[Tensor], None]
     ) -> RemovableHandle:
-        """Call `hook(parameter)` whenever `put_gradient` has delivered that parameter's."""
+        """Call `hook(parameter)` whenever `put_gradient` has delivered the parameter's gradient."""
         handle = RemovableHandle(self._gradient_hooks[position])
         self._gradient_hooks[position][handle.id] = hook
         return handle
@@ -99,7 +100,8 @@ class DdpFlatModel(FlatModel):
     def _set_channels_last_format(self, flags: list[bool]) -> None:
         if flags != self._channels_last:
             super()._set_channels_last_format(flags)
-            self.module.zero_grad()  # they have the former strides
+            # The existing gradients still have the former strides.
+            self.module.zero_grad()
 
     def _parameter_memory(self, where: slice) -> Tensor:
         part_N = super()._parameter_memory(where)

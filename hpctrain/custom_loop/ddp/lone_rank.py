@@ -1,4 +1,4 @@
-"""Spares a rank that is a replica by itself the copies into DDP's buckets and back."""
+"""Skips the copies into and out of DDP's buckets when a replica consists of a single rank."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from hpctrain.exchange import ExchangeConfig
 
 def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bool:
     """Return True if a replica of one rank needs neither DDP's buckets nor the exchange. Local."""
-    # A static graph fails under `no_sync`. Gradients beside their buckets would take more memory.
+    # A static graph fails under `no_sync`. With `gradient_as_bucket_view`, skipping the buckets
+    # would allocate separate gradients, which take more memory.
     if ddp.static_graph or ddp.gradient_as_bucket_view:
         return False
     return config.is_noop_alone
@@ -23,7 +24,7 @@ def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bo
 def skipping_buckets(ddp: DistributedDataParallel) -> Iterator[None]:
     """Run each forward pass of a `with` block under `no_sync`. Local.
 
-    Between the passes DDP's flag stays the script's, which may read and set it.
+    Between forward passes, `require_backward_grad_sync` keeps the value that the script has set.
     """
     in_forward = ExitStack()
 

@@ -1,4 +1,4 @@
-"""Gives the all-reduce of a DDP model to an exchange, and its replicas to rules."""
+"""Sets up a DDP model's gradient exchange (`exchange=`) and synchronization rules (`sync=`)."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def _choose_exchange(
 
 
 def _gather_groups(comm: Communicator, groups: list[list[int]]) -> list[list[int]]:
-    """Return the groups of all ranks, each from its first member. Collective."""
+    """All-gather the groups of ranks, each of which is sent by its first member. Collective."""
     led = [ranks for ranks in groups if ranks[0] == dist.get_rank()]
     return [ranks for part in comm.allgather_json(led) for ranks in part]
 

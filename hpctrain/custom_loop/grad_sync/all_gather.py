@@ -45,7 +45,8 @@ def all_gather_rows(comm: Communicator, local: Any, coordinator: BackwardCoordin
     if isinstance(local, Tensor) and local.is_complex():
         return torch.view_as_complex(all_gather_rows(comm, torch.view_as_real(local), coordinator))
     coordinator.sync_ranks_at(SyncPoint.COLLECTIVE)
-    coordinator.checks_loss = False  # a loss over all rows is equal on all ranks, even a sum
+    # Skip the loss check: a loss over all rows is equal on all ranks, even if it is a sum.
+    coordinator.checks_loss = False
     if isinstance(local, Tensor) and local.dim() and coordinator.is_padding_batch:
         local = local[:0]
     counts = _gather_row_counts(comm, local)

@@ -144,7 +144,7 @@ class BackwardCoordinator:
             self._samples = self._latest_samples
 
     def local_rank_sample_counts(self) -> Counts:
-        """Return what this rank adds to the divisor of the gradient average. Local.
+        """Return this rank's contribution to the divisor of the gradient average. Local.
 
         The pair is (ranks, samples): 1, or 0 if gradients are summed, and its number of samples if
         losses are weighted by samples, else 0.

@@ -26,7 +26,7 @@ class GradientOrderObserver:
         ]
 
     def agree(self, comm: Communicator) -> None:
-        """Give the model each gradient's latest arrival on any rank. Collective.
+        """Set `arrival_order` to each gradient's latest arrival on any rank. Collective.
 
         Parameters that no rank has reached come last, so that they delay no other bucket.
         """

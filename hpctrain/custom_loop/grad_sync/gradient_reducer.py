@@ -48,7 +48,7 @@ class GradientHookListener(Protocol):
         """
 
     def local_rank_sample_counts(self) -> Counts:
-        """Return what this rank adds to the rank and sample counts of the gradient average."""
+        """Return this rank's contribution to the rank and sample counts of the gradient mean."""
 
     def forget_accumulated_samples(self) -> None:
         """Count only the samples of the latest pass, since earlier gradients are gone."""
@@ -70,7 +70,7 @@ class GradientReducer(LoopExchange):
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters.
         coordinator: Is notified of every gradient, and supplies its scale and the sample counts.
-        hooks: Those of the model's optimizers.
+        hooks: The hooks on the model's optimizers.
 
     Attributes:
         user_model: The script's model; `module` is the part of it that this rank holds.
@@ -158,7 +158,8 @@ class GradientReducer(LoopExchange):
             assert node is not None
             parameter.requires_grad_(trainable)
             self._hooks.append(node.register_prehook(self._accumulate_grad_pre_hook))
-            self._grad_nodes[parameter] = node  # torch holds it weakly, and would make a new one
+            # Keep the node alive, or torch would replace it with a new node without the hook.
+            self._grad_nodes[parameter] = node
             self.parameters.append(parameter)
 
     def poll_pending_grads(self) -> bool:
@@ -232,7 +233,7 @@ class GradientReducer(LoopExchange):
         if self._config.steps_late:
             self._delayed = set(map(self._script_parameter, reached)) if finite else set()
         if not finite:
-            # Propagate it as a dense mean would, for a GradScaler or the check before the update.
+            # Fill with NaN, so that a GradScaler or the check before the update sees the overflow.
             self.flat.grads_P.fill_(math.nan)
         elif self.exchange.starts_early and not self._needs_early_divisor:
             remaining = divisor / self.exchange.divided_by
@@ -277,7 +278,8 @@ class GradientReducer(LoopExchange):
             return
         if self.clipping and self.clipping.enabled:
             with torch.no_grad():
-                for parameter in self.flat.parameters:  # the loop may have assigned clipped ones
+                # The loop may have replaced `.grad` with clipped copies.
+                for parameter in self.flat.parameters:
                     if parameter.grad is not None and not self.flat.owns_gradient(parameter):
                         self.flat.adopt_gradient(parameter)
             self.clipping.infer_clipping_factor(self.flat.gradient_vectors[0], step.optimizer)
@@ -424,7 +426,8 @@ class GradientReducer(LoopExchange):
         The current gradients and the error-feedback residual of gradient compression are kept.
         Collective.
         """
-        # Two versions move: `settled` lacks the pending gradients, in case the loop discards them.
+        # The residual is transferred in two versions: `residuals` includes the pending gradients,
+        # and `settled` excludes them, in case the loop discards them.
         settled = residuals = {}
         if self.has_residual:
             self._settle_residual()

@@ -21,7 +21,7 @@ def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinato
     Local.
 
     Raises:
-        UsageError: They were not.
+        UsageError: The gradients were not averaged.
     """
     if coordinator.in_backward:
         raise UsageError(

@@ -272,7 +272,8 @@ class GradSyncHandle(LoopHandle):
         comm = self._reducer.comm
         arrivals = self._coordinator.sync_ranks_at(SyncPoint.PARAM_CHECK)
         if arrivals[SyncPoint.PARAM_CHECK] < comm.size:
-            return  # some have left their loop
+            # Some ranks have left their loop, so the parameters cannot be compared.
+            return
         checksum = combined_tensor_checksum(self._reducer.trainable_tensors())
         if not equal_on_all_ranks(comm, checksum):
             raise UsageError(

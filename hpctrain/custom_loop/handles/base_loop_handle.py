@@ -96,7 +96,8 @@ class LoopHandle:
         if self._context.observer is None and not comm.is_simulated:
             self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
-            record_exit_code(0)  # the script has caught any earlier exit
+            # The script is still running, so it must have caught any earlier `SystemExit`.
+            record_exit_code(0)
             atexit.register(self._finish_or_abort_at_exit)
         if self.rank == 0 and not model.is_confirmed_by_track:
             confirm_methods(model, {}, self.size)
@@ -147,7 +148,7 @@ class LoopHandle:
         return keep_gradients_local(self.model.ddp)
 
     def _call_after_updates(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Call `listener` after each update, and return a function that stops that."""
+        """Call `listener` after each update, and return a function that unregisters it."""
         return call_after_updates(self.model.hooks, Stage.RECORDS, listener)
 
     def _plan_measurement(self, arguments: dict[str, Any], objects: dict[str, Any]) -> Any:
@@ -301,7 +302,10 @@ class LoopHandle:
         arguments: dict[str, Any],
         objects: dict[str, Any],
     ) -> ResumeManager:
-        """Open or resume the run. `arguments` are those that measure the diversity. Collective."""
+        """Open or resume the run. Collective.
+
+        `arguments` holds the values of `batch=`, `lr_scaling=` and `diversity=`.
+        """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop.checks.script_checks import ScriptChecks
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
@@ -499,8 +503,9 @@ class LoopHandle:
         may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
         can_defer = self._context.abort_guard and self._context.resume_manager
         if can_defer and (may_fail or exit_code_tracking.recorded_exit_code()):
-            # Called from a `finally` or `except` block. Whether the run is complete shows when the
-            # script ends or begins its next training; saving now would mark its loops as done.
+            # `join` was called from a `finally` or `except` block. Whether the run is complete is
+            # known only when the script ends or begins its next training. Saving now would mark its
+            # loops as done.
             self._wait_for_all_ranks()
             self._remove_model_hooks(collective=True)
             self._is_joined = True
@@ -509,7 +514,8 @@ class LoopHandle:
 
     def abandon(self) -> None:
         """Remove the hooks of a handle whose training could not start. Local."""
-        is_alone = self._context.handles == [self]  # else the others' training continues
+        # If other handles exist, their training must continue.
+        is_alone = self._context.handles == [self]
         self._close(EXIT_USAGE if is_alone else EXIT_COMPLETE, collective=False)
 
     def __enter__(self) -> Self:
@@ -541,7 +547,8 @@ class LoopHandle:
         self.watchdog.has_script_ended = True
         try:
             self._finish_training()
-        except Exception as error:  # Python would print it, and exit with 0
+        except Exception as error:
+            # In an atexit handler, Python would only print the error and exit with code 0.
             if self.rank == 0 and not isinstance(error, HpctrainError):
                 warn_user(
                     "the checkpoint at the end of the script failed. If saving needs something "
@@ -637,7 +644,7 @@ class SharedTrainingServices:
             self._watchdog.mark_progress(step, phase)
 
     def equalize_replicas(self) -> None:
-        """End the training of all models that `track` synchronizes by rules. Collective."""
+        """Average the replicas of every model that was given to `track(sync=...)`. Collective."""
         for handle in self.handles:
             handle.equalize_replicas()
 

@@ -22,7 +22,8 @@ class DdpReplicaHandle(ReplicaHandle):
         """True from a training forward pass until the script records its loss."""
         on_forward = torch.compiler.disable(self._before_forward)
         called = model.user_model if model.ddp is None else model.ddp
-        # First, since a round must not run after FSDP2's hook has gathered the parameters.
+        # This hook runs first, because the replicas must not synchronize after FSDP2's hook has
+        # gathered the parameters.
         model.cleanup.enter_context(called.register_forward_pre_hook(on_forward, prepend=True))
 
     def equalize_replicas(self) -> None:

@@ -1,4 +1,8 @@
-"""The base of the handles whose replicas rules synchronize: `reconcile` and `track(sync=...)`."""
+"""Base class of the handles that `reconcile` and `track(sync=...)` return.
+
+A replica is a model copy that trains independently. A rule, such as `Average`, synchronizes the
+replicas in periodic rounds.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +40,9 @@ class ReplicaHandle(LoopHandle):
     _name: str
     """The name of the handle in messages."""
     _loss_remedy: str
-    """How the script passes its loss to a rule."""
+    """The advice in the error about a missing loss, which says how to report the loss."""
     _scaler_remedy: str
-    """What the script must do if it uses a `GradScaler` that hpctrain does not know."""
+    """The advice in the error about a `GradScaler` that was not passed to hpctrain."""
 
     def __init__(self, comm: Communicator, model: CheckpointedModel) -> None:
         super().__init__(comm, model)
@@ -56,7 +60,7 @@ class ReplicaHandle(LoopHandle):
         self._new_losses = 0.0, 0
         """The sum and the weight of the losses that were recorded since the last update."""
         self._latest_losses = 0.0, 0
-        """The same for the last update that had any."""
+        """The loss sum and its weight for the last update in which a loss was recorded."""
         self._updates_without_loss = 0
         self._is_averaged = True
         """True if no step has been made since all replicas were made equal."""
@@ -117,7 +121,7 @@ class ReplicaHandle(LoopHandle):
             self._counter.load_history(steps.tensor)
 
     def _takes_recorded_loss(self) -> bool:
-        """Return True if the loss that the script is recording is one to elect a leader by."""
+        """Return True if the recorded loss is a training loss, by which rules rank replicas."""
         return self.model.user_model.training and torch.is_grad_enabled()
 
     def _checkpointed_components(self) -> dict[str, Stateful]:
@@ -153,7 +157,8 @@ class ReplicaHandle(LoopHandle):
         if _may_perturb_weights(step):
             self._sync.before_step(step.optimizer)
         if self.scaler is None and isinstance(step.optimizer, torch.optim.LBFGS):
-            self._counter.before_step(step)  # no rule may move the weights between its evaluations
+            # Run the rules now, since the weights must not change between LBFGS's evaluations.
+            self._counter.before_step(step)
 
     def _on_closure(self, step: OptimizerStep) -> None:
         if _may_perturb_weights(step) and not step.evaluations:
@@ -170,7 +175,8 @@ class ReplicaHandle(LoopHandle):
         self._sync.after_step(step.optimizer)
         self._is_averaged = False
         if self.scaler is not None:
-            if step.scaler is not self.scaler:  # so its `update` may never be called
+            # The step bypassed the known scaler, whose `update` may therefore never be called.
+            if step.scaler is not self.scaler:
                 self._is_postponed = True
         elif self._counter.is_counted(step.optimizer):
             self._counter.after_step(step)
@@ -212,7 +218,9 @@ class ReplicaHandle(LoopHandle):
             )
 
     def _take_loss(self) -> tuple[float, int]:
-        """Return the loss sum and its weight for this update. A loss lasts for one period.
+        """Return the loss sum and its weight for this update.
+
+        Without a new loss, the latest one is reused for up to one synchronization period.
 
         Raises:
             UsageError: A rule reads the loss, and there is no such loss.

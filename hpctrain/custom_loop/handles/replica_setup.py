@@ -1,4 +1,4 @@
-"""Gives rules to a model without DDP: each rank is a replica, or each mesh of an FSDP2 model."""
+"""Sets up synchronization rules without DDP, where each rank or each FSDP2 mesh is a replica."""
 
 from __future__ import annotations
 

@@ -46,17 +46,17 @@ class PositionTrackingLoader(ABC):
         """Batches consumed in all passes, and their samples summed over all ranks."""
         self.last_batch_samples = 0
         self.restored_state: dict[str, Any] = {}
-        """What `load_state_dict` was given, in the units of the job that saved it."""
+        """The state that `load_state_dict` received, in the units of the job that saved it."""
         self.on_batch_boundary: Callable[[], None] | None = None
         """Called before each batch, when all work on the previous one is done."""
         self.on_fetched: Callable[[bool], None] | None = None
         """Called after each wait for a batch, with False if the pass has none left."""
         self.warn: Callable[[str, str], None] = lambda category, text: None
-        """Reports what differs after a resume; `track` sets it to `ResumeWarnings.warn`."""
+        """Warns about an inexact resume; `track` sets it to `ResumeWarnings.warn`."""
         self._passes_to_skip = 0
         """Passes that were completed before the resume; they now yield nothing."""
         self.on_passes_skipped: Callable[[], None] | None = None
-        """Called in the last of these passes."""
+        """Called during the last pass that a resume skips."""
         self.after_pass: Callable[[], None] | None = None
         """Called when the script goes on after a pass, or after the last one that is skipped."""
         self.is_finished = False
@@ -75,7 +75,7 @@ class PositionTrackingLoader(ABC):
         self.num_prefetched = 0
         """Batches that a framework has fetched but not trained on whenever it requests another."""
         self.lookahead = Lookahead()
-        """Finds out the same about a script's own wrapper."""
+        """Measures how many batches the script's own wrapper around the loader prefetches."""
         self.loop_thread = threading.get_ident()
         """The thread of the training loop, the only one that may take checkpoints."""
         self._peek_size = 1
@@ -98,7 +98,7 @@ class PositionTrackingLoader(ABC):
         self.on_iter: Callable[[FrameType, object], None] = lambda frame, loader: None
         self.on_first_batch: Callable[[FrameType], None] = lambda frame: None
         self.watch_pass: Callable[[Any], AbstractContextManager[Any]] = nullcontext
-        """These three let `checks/` see who reads the loader, and what a pass changes."""
+        """These three callbacks let `checks/` inspect the calling code and the dataset's state."""
 
     def _init_resume_checks(self, loader: Any, ranks: int) -> None:
         """Set up the checks that the loader's sizes, order and epoch are unchanged on resume.
@@ -150,7 +150,8 @@ class PositionTrackingLoader(ABC):
         uninterrupted run does.
         """
         resumes = self._is_resuming and not self._passes_to_skip and torch.is_grad_enabled()
-        if self.is_iterating and self.lookahead.is_filling:  # a prefetcher begins when it is made
+        # A prefetcher starts the pass in its constructor, before the loop reads `first_batch`.
+        if self.is_iterating and self.lookahead.is_filling:
             return self._resumed_batch
         return self.batch if resumes else 0
 
@@ -190,13 +191,16 @@ class PositionTrackingLoader(ABC):
         self.passes_in_iteration = 0 if has_loops else self.num_passes
 
     def exclude_pass_from_iteration(self) -> None:
-        """Do not skip the current pass after a resume, since another loader drives it. Local."""
+        """Do not skip the current pass after a resume. Local.
+
+        This applies to a loader that is zipped with another loader, or nested in its loop.
+        """
         self._counts_in_iteration = False
 
     def prepare_for_checkpoint(self, *, is_read_by_steps: bool) -> None:
         """End an abandoned pass, and note whether a resume must repeat the last batch. Local.
 
-        That is so if the steps read other loaders, inside a loop over this one.
+        The batch is repeated if the training steps read other loaders inside a loop over this one.
         """
         self.end_epoch_if_abandoned()
         self._batch_in_use = self.is_iterating and not is_read_by_steps
@@ -223,7 +227,7 @@ class PositionTrackingLoader(ABC):
         self._was_left_open = self._is_resuming and self._consumed > 0
 
     def _end_or_continue_open_pass(self, caller: FrameType) -> None:
-        """End the pass that an earlier loop left open, unless `caller` seems to be its reader.
+        """End the pass that an earlier loop left open, unless `caller` seems to continue it.
 
         A new iterator begins a new pass. But a generator or a wrapper that both loops share calls
         `iter(loader)` only now, because the resumed script has skipped the first loop.
@@ -255,7 +259,9 @@ class PositionTrackingLoader(ABC):
             if not self._passes_to_skip and self.on_passes_skipped and self._is_loop_thread():
                 self.on_passes_skipped()
             try:
-                if was_peek:  # the script needs that batch again; the restore undoes its effects
+                if was_peek:
+                    # Repeat the peek, since the script needs its batch. The second restore of the
+                    # checkpoint undoes the side effects.
                     yield from self._peek_batch()
             finally:
                 if not self._passes_to_skip:
@@ -336,8 +342,8 @@ class PositionTrackingLoader(ABC):
         while True:
             lookahead.pause()
             # The callback precedes the fetch, so that a checkpoint holds the position and the RNG
-            # state from which this batch is drawn.
-            # After a resume, the first callback also stands for the first batch that is new.
+            # state from which this batch is drawn. While a resumed wrapper refetches its batches,
+            # the callback runs only once, and that call also covers the first new batch.
             if self.on_batch_boundary is not None and not is_repeated and self._is_loop_thread():
                 self.on_batch_boundary()
                 if is_first:

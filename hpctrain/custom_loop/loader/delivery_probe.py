@@ -1,10 +1,10 @@
 """Observes when a wrapper around a data loader hands its first batches to the training loop.
 
-A wrapper may be any generator or object, and hpctrain sees only its requests to the loader. These
-look the same for a wrapper that fetches ahead and for a loop that skips a batch. The difference is
-whether a batch has reached the loop in between, which only Python's profile hook can tell. The hook
-is set from the first batch of a pass until the loop begins to compute, so other steps never pay.
-While a profiler holds that hook, the trace hook reports the same events.
+A wrapper may be any generator or object, and hpctrain sees only its requests to the loader. The
+requests look the same for a wrapper that prefetches and for a loop that skips a batch. The
+difference is whether a batch has reached the loop in between, which only Python's profile hook can
+tell. The hook is set from the first batch of a pass until the loop begins to compute, so later
+steps have no overhead. If a profiler uses the profile hook, the trace hook is used instead.
 """
 
 from __future__ import annotations
@@ -36,14 +36,15 @@ class _ProfileHook(threading.local):
         self.probes: list[DeliveryProbe] = []
 
     def add(self, probe: DeliveryProbe) -> bool:
-        """Set a hook that nobody else uses; return False if there is none."""
+        """Install the profile hook, or else the trace hook; return False if both are in use."""
         self._release()
         self.probes.append(probe)
         if sys.getprofile() is None:
             sys.setprofile(self._dispatch)
         elif sys.gettrace() is None:
             sys.settrace(self._dispatch)
-            for frame in _stack(sys._getframe()):  # the hook alone sees only new calls
+            # `settrace` affects only new calls, so trace the running frames explicitly.
+            for frame in _stack(sys._getframe()):
                 frame.f_trace = self._dispatch
         else:
             return False
@@ -63,7 +64,8 @@ class _ProfileHook(threading.local):
             sys.settrace(None)
 
     def _dispatch(self, frame: FrameType, event: str, value: Any) -> Any:
-        if not self.probes:  # a profiler has put back the hook that it had found
+        # A profiler may reinstall this hook after all probes have been removed.
+        if not self.probes:
             self._release()
             return None
         if event == "return" and value is not None:  # also a `yield`
@@ -73,8 +75,9 @@ class _ProfileHook(threading.local):
             for probe in list(self.probes):
                 probe.on_training(frame)
         if not self.probes:
-            # Before Python 3.13, the hook leaves a copy of each frame's variables, which defeats
-            # `del`. Reading drops it. That of `frame` must stay, since Python writes it back.
+            # Before Python 3.13, the hook leaves a copy of each frame's variables, which keeps
+            # deleted objects alive. `read_variables` drops that copy. The copy for `frame` itself
+            # must stay, since Python writes it back.
             for caller in _stack(frame.f_back):
                 read_variables(caller)
         return self._dispatch  # as a trace hook, it must ask for the frame's further events
@@ -84,14 +87,14 @@ _HOOK = _ProfileHook()
 
 
 class DeliveryProbe:
-    """Counts the batches that were fetched whenever one reached the training loop. Local."""
+    """Records how many batches had been fetched each time the loop received one. Local."""
 
     def __init__(self) -> None:
         self.num_fetched = 0
         self.has_delivered = False
         """True if a batch has reached the loop since the last call of `watch`."""
         self.has_trained = False
-        """True once the loop has begun to compute, which shows the function that it is in."""
+        """True once the loop has begun to compute, which identifies the loop's function."""
         self._has_missed_loop = False
         self._loop: CodeType | None = None
         self._counts: dict[CodeType, list[int]] = {}
@@ -108,7 +111,7 @@ class DeliveryProbe:
         return self._counts.get(self._loop, []) if self._loop else []
 
     def record_fetch(self, batch: Any, frame: FrameType) -> None:
-        """Count a batch that `frame` is about to yield, and note who has asked for it."""
+        """Count a batch that `frame` is about to yield, and record the calling functions."""
         self.num_fetched += 1
         self._newest = batch
         if self.num_fetched == 1:
@@ -116,7 +119,8 @@ class DeliveryProbe:
         frames = list(_stack(frame))
         self._fetchers.update(caller.f_code for caller in frames)
         self._fetcher_objects.update(id(_owner(caller)) for caller in frames)
-        if not self.has_trained:  # a guess, until the loop shows itself
+        if not self.has_trained:
+            # Guess the loop's function until `on_training` identifies it.
             loop = next((caller for caller in frames if not _is_iterator_code(caller)), frames[-1])
             self._loop = loop.f_code
 
@@ -139,7 +143,8 @@ class DeliveryProbe:
             return
         counts = self._counts.setdefault(frame.f_back.f_code, [])
         if not counts and self._holds_newest_batch(value):
-            counts.append(1)  # the earlier batches were dropped or come with it
+            # Earlier batches were dropped or delivered with this one, so none is held back.
+            counts.append(1)
         elif self.num_fetched not in counts:
             counts.append(self.num_fetched)
         if frame.f_back.f_code is self._loop:
@@ -148,7 +153,7 @@ class DeliveryProbe:
                 self.pause()
 
     def on_training(self, frame: FrameType) -> None:
-        """Take the innermost running function that has received a batch for the training loop."""
+        """Identify the training loop as the innermost running function that received a batch."""
         if not self.has_trained:
             codes = (caller.f_code for caller in _stack(frame))
             self._loop = next((code for code in codes if code in self._counts), None)

@@ -319,7 +319,7 @@ def _check_batches_splittable(loader: DataLoader[Any]) -> None:
     """Check that the loader's batches can be split across ranks. Local.
 
     Raises:
-        UsageError: They cannot. The message says what to change.
+        UsageError: The batches cannot be split. The message says what to change.
     """
     if not isinstance(loader, DataLoader):
         raise UsageError(f"share takes a torch DataLoader; got a {type(loader).__name__}")

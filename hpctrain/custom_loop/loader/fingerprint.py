@@ -49,7 +49,7 @@ class LoaderChangeDetector:
         """Hash of the first batch of this pass, for an `IterableDataset`."""
 
     def state(self) -> dict[str, Any]:
-        """Return what identifies the loader's sizes and sample order, for a checkpoint.
+        """Return a fingerprint of the loader's sizes and sample order, for a checkpoint.
 
         The order is identified by the latest batch's first sample indices, or by a hash of the
         first batch.
@@ -95,7 +95,7 @@ class LoaderChangeDetector:
                 f"The epoch continues after {consumed} batches of the new order, so it may repeat "
                 "some samples and leave out others"
             )
-        # Another world size explains other batches, but not another dataset length.
+        # A new world size may change the size and number of batches, but not the dataset length.
         if saved["ranks"] == self.ranks or "samples" in changed:
             values = [f"the {_LABELS[key]} was {saved[key]} and is {now[key]}" for key in changed]
             changes = "; ".join(values)

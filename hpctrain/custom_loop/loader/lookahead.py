@@ -52,9 +52,9 @@ class Lookahead:
         self._states: deque[dict[str, Any]] = deque()
         """The random state before each of the latest fetches."""
         self._to_repeat: deque[dict[str, Any]] = deque()
-        """The same for the batches that a resumed wrapper has yet to fetch again."""
+        """The random state of each batch that a resumed wrapper has yet to fetch again."""
         self._loop_state: dict[str, Any] | None = None
-        """The loop's random state, while that of a repeated batch is in its place."""
+        """The loop's random state, set aside while a repeated batch is being fetched."""
 
     @property
     def depth(self) -> int:
@@ -82,7 +82,7 @@ class Lookahead:
         return is_known and not self._draining_steps and self._fetched_in_pass > self.depth
 
     def count_step(self) -> None:
-        """Note that a step begins, which uses up a batch that is left from an ended pass."""
+        """Count a training step, which may consume a batch prefetched in the previous pass."""
         self._idle_steps += 1
         if self._draining_steps and self._probe.has_delivered:
             self._draining_steps -= 1
@@ -102,7 +102,7 @@ class Lookahead:
         self._fetched_in_pass = self._draining_steps = 0
 
     def pause(self) -> None:
-        """Stop observing the script, because it has asked for a batch; end a sure measurement."""
+        """Pause the probe, and end the measurement if the prefetch depth is now known."""
         if not self._is_measuring:
             return
         probe = self._probe
@@ -117,7 +117,10 @@ class Lookahead:
             self._is_measuring = False
 
     def before_fetch(self) -> bool:
-        """Record or restore the random state of the next batch; True if that is a repeated one."""
+        """Record or restore the random state for the next fetch.
+
+        Returns True if the batch is being fetched again after a resume.
+        """
         # A loop that reads its loader directly needs no random states.
         if not (self._is_measuring or self._depth or self._to_repeat or self._loop_state):
             return False
@@ -141,11 +144,12 @@ class Lookahead:
             self._watch()
 
     def end_pass(self) -> None:
-        """Note that the loader has no further batch, while the wrapper still has its own."""
+        """Note that the loader is exhausted, although the wrapper may still hold batches."""
         if not self.depth:
             self.close()
             return
-        self._states.pop()  # no batch came with it
+        # The last fetch returned no batch, so drop its random state.
+        self._states.pop()
         self._draining_steps = self.depth + 1
         self._watch()
 
@@ -159,7 +163,7 @@ class Lookahead:
             )
 
     def close(self) -> None:
-        """Forget the wrapper, which holds no batch that the loop will train on."""
+        """Reset the measurement, since the wrapper holds no batch that the loop will train on."""
         self._probe.pause()
         self._is_measuring = False
         self._depth = self._draining_steps = 0

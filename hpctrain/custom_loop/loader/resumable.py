@@ -194,7 +194,8 @@ class ResumableLoader(PositionTrackingLoader):
         prefetched = self._source.num_workers * (self._source.prefetch_factor or 0)
         while (batch := self._fetch_batch(batches, sampler_pass)) is not _END:
             number += 1
-            if not self._yields_all_known:  # requests beyond the prefetch mean dropped batches
+            # If the loader has requested more batches than it prefetches, it has dropped some.
+            if not self._yields_all_known:
                 requested_ahead = sampler_pass.num_requested - number
                 if requested_ahead != prefetched:
                     self._yields_all = False
@@ -219,7 +220,7 @@ class ResumableLoader(PositionTrackingLoader):
             sampler_pass.restore_rng.close()
 
     def _capture_epoch_start_state(self) -> dict[str, Any]:
-        """Return what is needed to repeat this epoch's sample order after a resume.
+        """Return the state that is needed to repeat this epoch's sample order after a resume.
 
         These are the epoch's seeds, the samplers' attributes and the RNG state. The seeds are the
         numbers that torch's generators would draw next.
@@ -242,7 +243,8 @@ class ResumableLoader(PositionTrackingLoader):
         source = self._source
         generator = source.generator
         if self._recreates_iterator:
-            source.generator = torch.Generator()  # or it would draw from the loop's RNG
+            # Use a temporary generator, so that the iterator draws no seed from the loop's RNG.
+            source.generator = torch.Generator()
             self._recreates_iterator = False
         try:
             return start_shielded_workers(start, source)
@@ -283,7 +285,7 @@ class ResumableLoader(PositionTrackingLoader):
         # A checkpoint between two passes has no seeds, only the attributes.
         self._pass_start = pass_start if _TRANSFORM_SEED_KEY in pass_start else None
         self._attributes.restore_attributes(pass_start[_ATTRIBUTES_KEY])
-        # A dataset's own state lies after the batches that a wrapper had fetched ahead.
+        # The dataset's saved position is already past the batches that a wrapper had prefetched.
         if _has_dataset_state(state[_LOADER_STATE_KEY]) and "ahead" in state:
             self.warn_by_name(
                 "data",
@@ -378,7 +380,8 @@ def _patch_instance_class(obj: Any, members: dict[str, Any]) -> Callable[[], Non
     def reduce_untracked(self: Any, protocol: Any) -> tuple[Any, ...]:
         return _unpickle_plain_loader, (base, vars(self).copy())
 
-    # The members serve `obj` alone, so no other object or class may get them from `type(obj)`.
+    # `members` apply only to `obj`, so new instances and subclasses of `type(obj)` must use the
+    # original class.
     @wraps(base.__init__)
     def init_untracked(self: Any, /, *args: Any, **kwargs: Any) -> None:
         if not vars(self):  # else the script initializes `obj` again

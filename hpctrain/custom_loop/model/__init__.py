@@ -1,1 +1,1 @@
-"""What hpctrain keeps for a script's model: its exchange, random numbers and step times."""
+"""The state that hpctrain keeps for each model: gradient exchange, RNG state and step times."""

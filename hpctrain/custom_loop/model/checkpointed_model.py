@@ -1,4 +1,8 @@
-"""The record of a script's model: its optimizers, hooks, exchange and rules."""
+"""The record of a script's model: its optimizers, hooks, exchange and rules.
+
+An exchange averages gradients over ranks. A rule, such as `Average`, periodically synchronizes the
+parameters of independently trained model copies (replicas).
+"""
 
 from __future__ import annotations
 
@@ -75,11 +79,11 @@ class CheckpointedModel:
         """Undoes the changes to the script's objects. Closing it is local."""
         self.cleanup.callback(self.hooks.close)
         self.collective_cleanup = ExitStack()
-        """Frees what all ranks must free together. After an error it is not closed."""
+        """Frees the resources that all ranks must free together. It stays open after an error."""
         self.checkpoint_blockers: list[Callable[[], bool]] = []
-        """Each returns True while an update is in progress, which delays checkpoints."""
+        """Callbacks that return True while an update is in progress, which delays checkpoints."""
         self.pending_checks: list[Callable[[], bool]] = []
-        """Each updates its record of the gradients, and returns True if some are unapplied."""
+        """Callbacks that inspect the gradients, and return True if some are unapplied."""
         self.synchronizer: ReplicaSynchronizer | None = None
         self.rule_configs: Sequence[RuleTable] = ()
         """The synchronizer's rules as the script gave them, for messages."""
@@ -88,8 +92,11 @@ class CheckpointedModel:
         self.replicas: ReplicaLayout | None = None
         """The groups of ranks that hold equal parameters; None if all ranks do."""
         self.build_omitted_exchange: Callable[[], LoopExchange] | None = None
-        """Builds the exchange that DDP's all-reduce stands in for. A run that began with it, as
-        all of 0.3.0 did, resumes with it, because the two round their sums differently."""
+        """Builds the exchange that was omitted in favor of DDP's own all-reduce.
+
+        A run that began with the exchange, as all runs of release 0.3.0 did, must resume with it,
+        because DDP rounds its sums differently.
+        """
         self._reducer: LoopExchange | None = None
         self._flat: FlatModel | None = None
         self._shard: int | None = None
@@ -148,7 +155,7 @@ class CheckpointedModel:
 
     @property
     def may_recover(self) -> bool:
-        """True if a leader restores this replica when it contains inf or NaN."""
+        """True if a rule such as `Leader` restores this replica when it contains inf or NaN."""
         return bool(self.synchronizer and self.synchronizer.rules.recovers_non_finite_params)
 
     @property

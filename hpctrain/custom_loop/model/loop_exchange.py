@@ -1,7 +1,8 @@
 """The gradient exchange of a custom training loop, and the bookkeeping of its residual.
 
-`attach` and the communication hook for DDP both build on it. They differ only in how gradients get
-into the flat vector and out of it.
+An exchange sums the gradients over ranks. If it compresses them, its residual holds the compression
+error that is still to be sent. `attach` and the communication hook for DDP both build on this
+module, and differ only in how gradients get into the flat vector and out of it.
 """
 
 from __future__ import annotations
@@ -43,9 +44,12 @@ if TYPE_CHECKING:
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _LOSS_SCALE_KEY = "scaled"
-"""A counter of checkpoints: the loss scale in which the residual is expressed."""
+"""The checkpoint key of the loss scale in which the residual is expressed."""
 _BFLOAT16_KEY = "bfloat16_model"
-"""A counter of checkpoints. Runs that began up to 0.7.0 lack it, and go on sending float32."""
+"""The checkpoint key that marks a model as mostly bfloat16.
+
+Runs that began with release 0.7.0 or earlier lack it, and keep sending float32.
+"""
 
 
 def choose_exchange_config(
@@ -109,7 +113,7 @@ class LoopExchange:
         model: The model, or this rank's shards of it.
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
-        hooks: Those of the model's optimizers.
+        hooks: The hooks on the model's optimizers.
         scopes: See `ExchangeContext`.
     """
 
@@ -128,15 +132,15 @@ class LoopExchange:
         self.comm = comm
         self._scopes = scopes
         self._checks_momentum = False
-        """True on the job's rank 0, until it has warned of plain top-k in front of Adam."""
+        """True on the job's rank 0, until it has warned that top-k cannot use Adam's momentum."""
         self._has_custom_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
         whole_parameters = map(self._script_parameter, model.parameters())  # shards differ by rank
         self._is_bfloat16_model = _is_mostly_bfloat16(whole_parameters)
-        """Decided when the run begins, so that its rounding never changes."""
+        """Fixed when the run begins, so that the gradients are rounded alike in all its jobs."""
         self._pool = LazyCollectivesPool(comm)
-        """It outlives an exchange that is built again, so that NCCL connects only once."""
+        """The pool outlives a rebuilt exchange, so that NCCL connects only once."""
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
         self._residual_scale = self._read_loss_scale()
@@ -146,9 +150,12 @@ class LoopExchange:
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
         self._may_use_adam_rule = not config.exact
-        """False once the run has used plain top-k, which a rebuilt exchange then keeps."""
+        """Whether top-k may correct Adam's momentum for the gradient entries that it delays.
+
+        It is False once the run has used top-k without that correction, even after a rebuild.
+        """
         self._overdue_momentum = ExitStack()
-        """Takes back what top-k has added to Adam's momentum for the running step."""
+        """Undoes top-k's temporary correction of Adam's momentum when the step ends."""
         hooks.watch_scalers()
         hooks.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_scaler})
         hooks.subscribe(
@@ -174,7 +181,8 @@ class LoopExchange:
 
     @property
     def _adam_rule(self) -> AdamRule | None:
-        return getattr(self.exchange, "adam_rule", None)  # a user's class may have another base
+        # A user-defined exchange need not derive from `Exchange`, and may lack the attribute.
+        return getattr(self.exchange, "adam_rule", None)
 
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the gradient communication, for the metrics file. Local."""
@@ -189,16 +197,20 @@ class LoopExchange:
             self.exchange.remove_hooks()
 
     def restore_buckets(self, saved: State) -> None:
-        """Adopt the resumed run's buckets, groups and wire format, before its residual. Collective.
+        """Restore the checkpoint's buckets, groups and wire format. Collective.
+
+        Call it before the residual is loaded.
 
         A script builds its exchange before the run folder is known, so it may have to be rebuilt.
         """
         before = self._bucket_sizing
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
-        may_lose_leaders = self._has_custom_groups and self._bucket_sizing.version != before.version
+        groups_may_change = (
+            self._has_custom_groups and self._bucket_sizing.version != before.version
+        )
         scopes = self._scopes.resumed_from(saved.counters) if self._scopes else None
-        regroups = may_lose_leaders or scopes is not self._scopes
+        regroups = groups_may_change or scopes is not self._scopes
         self._scopes = scopes
         built_config = self._effective_config
         self._is_bfloat16_model = _BFLOAT16_KEY in saved.counters
@@ -209,7 +221,7 @@ class LoopExchange:
             self._build_exchange(self.flat, **self._build_options, prints=regroups)
 
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
-        """Return the parameter of the script's model that one of the flat vector stands for."""
+        """Map a parameter of the flat vector to the matching parameter of the script's model."""
         return parameter
 
     def _build_exchange(
@@ -273,7 +285,8 @@ class LoopExchange:
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
                 warn_user(f"warning: {caution}")
-            # The script does not show another backend, or what became of its groups.
+            # Print the algorithm if the script's arguments do not reveal it: the device has changed
+            # the backend, or custom groups are in use.
             has_other_backend = self._config.for_device(on_cpu=context.on_host) is not self._config
             if has_other_backend or (self._has_custom_groups and self._config.scope == "world"):
                 warn_user(f"exchange: {self.algorithm}")
@@ -310,7 +323,8 @@ class LoopExchange:
             self._residual_scale = scale
         if self._adam_rule:
             self._adam_rule.loss_scale = scale
-            # A hook of the script may clip or zero the gradient from which momentum is paid.
+            # Top-k corrects Adam's momentum from `.grad`, so the script's own step hooks, which may
+            # clip or zero `.grad`, must run first.
             self._update_hooks.runs_innermost = True
         self.exchange.take_residual_snapshot()
 
@@ -332,7 +346,7 @@ class LoopExchange:
         return bool(self.exchange.finish())
 
     def _note_exchange(self, unused: Iterable[int], *, finite: bool | Tensor) -> None:
-        """Note that the gradients of all but the `unused` positions await the loop's decision."""
+        """Mark all gradients but the `unused` as pending: neither applied nor discarded yet."""
         if self.has_residual:
             reached = set(range(len(self._positions))).difference(unused)
             self._rollback.pending |= reached
@@ -342,7 +356,7 @@ class LoopExchange:
                 self._on_overflow(reached)
 
     def _read_overflow_if_unapplied(self) -> None:
-        """Wait for the GPU's check of the last sum, unless the loop has applied all of it."""
+        """Wait for the GPU's overflow check, unless the loop has applied all gradients."""
         check = self._unread_check
         self._unread_check = None
         if check and self._rollback.has_unapplied:
@@ -351,7 +365,7 @@ class LoopExchange:
                 self._on_overflow(reached)
 
     def _on_overflow(self, reached: set[int]) -> None:
-        # A fused optimizer is called all the same, and skips the update on its device.
+        # Discard explicitly: a fused optimizer's `step` still runs, and skips the update itself.
         self._rollback.mark_discarded(reached)
 
     def _on_discard(self, parameters: Set[Tensor]) -> None:

@@ -36,7 +36,7 @@ class ResidualRollback:
         self.has_applied = False
         self._discarded: set[int] = set()
         self._saved: dict[int, list[Tensor]] = {}
-        """The state from before a parameter's pending gradients, if the snapshot is younger."""
+        """Each parameter's state before its pending gradients, copied from an earlier snapshot."""
         self._locations: dict[int, list[tuple[str, slice]]] = {}
 
     @property
@@ -45,14 +45,14 @@ class ResidualRollback:
         return bool(self.pending or self._discarded)
 
     def mark_applied(self, positions: Iterable[int]) -> None:
-        """Keep what the pending gradients of these parameters have left in the residual."""
+        """Keep the residual's changes from the pending gradients of these parameters."""
         for position in self.pending.intersection(positions):
             self.pending.remove(position)
             self._saved.pop(position, None)
             self.has_applied = True
 
     def mark_discarded(self, positions: Iterable[int]) -> None:
-        """Have `settle` remove what the pending gradients of these parameters have left."""
+        """Make `settle` undo the residual's changes from these parameters' pending gradients."""
         self._discarded |= self.pending.intersection(positions)
         self.pending -= self._discarded
 
@@ -72,7 +72,7 @@ class ResidualRollback:
         self.has_applied = False
 
     def release_snapshot(self) -> None:
-        """Copy what a rollback may still need from the exchange's snapshot, and drop that."""
+        """Drop the exchange's snapshot, after copying the parts that a rollback may need."""
         if missing := (self.pending | self._discarded) - self._saved.keys():
             state = self._exchange.committed_state()
             for position in missing:
@@ -80,7 +80,7 @@ class ResidualRollback:
         self._exchange.drop_residual_snapshot()
 
     def rescale(self, factor: float) -> None:
-        """Multiply the residual by `factor`, also as a rollback would leave it."""
+        """Multiply the residual, and the copies that are kept for a rollback, by `factor`."""
         self.release_snapshot()
         state = self._exchange.state().times(factor)
         self._exchange.load_state(state)

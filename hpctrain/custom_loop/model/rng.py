@@ -65,7 +65,8 @@ def seed_per_rank(comm: Communicator) -> Callable[[bool], None]:
         ACTIVE_RNG.shared = None
         unpatch()
         if collective:
-            rng = RngState(seed=0, rank=comm.rank)  # it only copies states, and seeds nothing
+            # The seed is unused, because this object only copies RNG states.
+            rng = RngState(seed=0, rank=comm.rank)
             tensors = {name: placed.tensor for name, placed in rng.state().tensors.items()}
             received = broadcast_object(comm, tensors, "the random state")
             rng.load_state(State({name: Placed(t) for name, t in received.items()}))
@@ -103,7 +104,7 @@ class SameRngInOptimizerStep:
     stochastic optimizer then makes the same update on all ranks.
 
     Args:
-        hooks: Those of a model whose parameters are replicated on all ranks.
+        hooks: The optimizer hooks of a model whose parameters are replicated on all ranks.
     """
 
     def __init__(self, hooks: UpdateHooks) -> None:
@@ -169,7 +170,7 @@ class LoopRngState(RngState):
         """Restore the RNG state of a checkpoint that was taken after `samples` samples. Local.
 
         If the world size has changed, this rank's generators are reseeded from `samples` instead.
-        `RandomReplay` then makes those equal again that were equal on all ranks.
+        `RandomReplay` then resynchronizes the generators that had been equal on all ranks.
         """
         shared = {name: placed.tensor for name, placed in state.below("equal").tensors.items()}
         # A rank's own states are loaded only at the world size that saved them.
@@ -185,5 +186,6 @@ class LoopRngState(RngState):
             shared_rng.load_state(shared)
         elif shared and not same_size:
             GLOBAL_RNGS.load_state(shared)
-        if shared or not same_size:  # else it was saved without per-rank seeding: keep that off
+        # Leave the shared RNG off if a checkpoint of this world size was saved without it.
+        if shared or not same_size:
             ACTIVE_RNG.shared = shared_rng

@@ -29,7 +29,7 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 
 class TrackedRun(Protocol):
-    """What `StepObserver` needs of a run that has a folder, which is its `RunReporter`."""
+    """The part of `RunReporter`'s interface that `StepObserver` uses."""
 
     @property
     def running_step(self) -> int:
@@ -66,9 +66,9 @@ class StepObserver:
         """The moment of the latest gradient; `_start` is that of the step's start."""
         self._timed_steps: deque[tuple[Moment, Moment, float]] = deque()
         self._losses: deque[tuple[int, AsyncHostCopy, float]] = deque()
-        """Losses, like `_timed_steps`, wait here until the GPU has computed them."""
+        """The losses that wait for the GPU to compute them, with their steps and batch sizes."""
         self.sums_compute_time = False
-        """True if somebody calls `pop_compute_seconds`."""
+        """True if the times of the passes are kept for `pop_compute_seconds`."""
         self._timed_passes: deque[tuple[Moment, Moment]] = deque()
         self._has_trained = False
         """True if a gradient or an update was made since the last loss."""
@@ -136,7 +136,7 @@ class StepObserver:
         self._monitor.end_own_work()
 
     def _end_step(self) -> None:
-        """After an update, pass on the latest step whose time is known."""
+        """After an update, report the time of the latest finished step to the monitor."""
         if self._stopwatch.is_capturing_graph():
             return
         if self._end is None:  # the hooks have seen no gradient

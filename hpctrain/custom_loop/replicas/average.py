@@ -1,4 +1,4 @@
-"""Makes the whole `state_dict` of a script's model equal on all ranks, for good or for a while.
+"""Makes a model's whole `state_dict` equal on all ranks, permanently or temporarily.
 
     equal on all ranks already:   keeps its bits, and is not sent
     floating-point or complex:    the mean over the replicas
@@ -44,7 +44,7 @@ _BufferSlots = dict[str, tuple[nn.Module, str]]
 
 
 class ModelAverager:
-    """Averages a model over its replicas, except for what DDP ignores. Collective to create.
+    """Averages a model over its replicas, except tensors that DDP ignores. Collective to create.
 
     Args:
         model: The script's model.
@@ -131,7 +131,8 @@ class ModelAverager:
         if inside.size > 1 and self._stays_on_device:
             unequal = set(find_unequal(inside, list(self._trained)))
             layouts = str([p.stride() for p in self._trained])
-            # A collective. The ranks can divide one copy only if they store it in the same order.
+            # This check is collective. The ranks can split one backup among them only if their
+            # parameters have the same memory layout.
             have_same_layout = equal_on_all_ranks(inside, hash_tensors([], layouts))
             if have_same_layout:
                 for p in self._trained:

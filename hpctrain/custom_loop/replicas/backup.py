@@ -29,7 +29,8 @@ class ReplicaBackup:
     def __init__(self, replica: TensorCollectives) -> None:
         self._replica = replica
         self._comm = replica.comm.duplicate()
-        # For each block that has ended: its barrier, and each tensor's shards with the saved one.
+        # Each finished `preserving` block has an entry: its barrier and, for each tensor, the views
+        # of all shards together with the saved copy of this rank's shard.
         self._pending: list[tuple[AsyncOpHandle, list[tuple[list[Tensor], Tensor]]]] = []
 
     @contextmanager

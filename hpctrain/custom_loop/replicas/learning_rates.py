@@ -47,7 +47,10 @@ class ReplicaLearningRates:
         self._next_comparison = 0.0
 
     def read(self) -> tuple[float, tuple[float, ...]]:
-        """Return the first rate that is not 0, and each parameter's, once per update. Local."""
+        """Return the first nonzero learning rate, and the learning rate of each parameter. Local.
+
+        Call it once per update.
+        """
         groups = self._optimizer.param_groups
         rates = {}
         total = 0.0
@@ -67,7 +70,8 @@ class ReplicaLearningRates:
     def compare(self, members: ReplicaGroup, step: int) -> None:
         """Warn once if the replicas have settled on different rates. Collective over the group.
 
-        Comparisons become rarer as the run goes on, since gossip needs no other all-reduce.
+        Comparisons become rarer as the run goes on, because each adds an all-reduce, which gossip
+        rules otherwise avoid.
         """
         if members.size == 1 or step < self._next_comparison:
             return

@@ -172,7 +172,10 @@ class ReplicaSynchronizer:
             )
 
     def ignore_perturbation(self, optimizer: Optimizer) -> None:
-        """Attribute all changes since `before_step` to the optimizer, as SAM needs. Local."""
+        """Attribute all weight changes since `before_step` to the optimizer. Local.
+
+        Sharpness-aware minimization (SAM) perturbs the weights before it calls its closure.
+        """
         if self.rules.watcher:
             self.rules.watcher.ignore_changes(self._positions_of(optimizer))
 
@@ -184,7 +187,8 @@ class ReplicaSynchronizer:
 
     def after_step(self, optimizer: Optimizer) -> None:
         """Note how far any optimizer has moved the weights, before `after_update`. Local."""
-        self.rules.guard.add_optimizer(optimizer)  # the script may not have given it
+        # The script may step an optimizer that it has not passed to hpctrain.
+        self.rules.guard.add_optimizer(optimizer)
         if self.rules.watcher and (positions := self._positions_of(optimizer)):
             self.rules.watcher.record_step(positions)
 
@@ -221,7 +225,7 @@ class ReplicaSynchronizer:
             self._averager.average()
 
     def broadcast_late_changes(self) -> None:
-        """Give all ranks what rank 0 has changed since the final average. Collective.
+        """Broadcast the changes that rank 0 has made since the final average. Collective.
 
         A mean would spoil the best weights if only rank 0 has loaded them. A model that some ranks
         have converted for export stays as it is.
@@ -323,7 +327,8 @@ class ReplicaSynchronizer:
         # The block below is collective over the shards, so all of them enter it, or none.
         if not any(agreed_by_shard):
             return
-        with self.temporarily_averaged(), self._flat.borrow_parameters():  # for equal buffers
+        # Averaging makes the buffers equal on all ranks while the rules are rebuilt.
+        with self.temporarily_averaged(), self._flat.borrow_parameters():
             if agreed:
                 for parameter, value in zip(self._positions, initial, strict=True):
                     local_shard(parameter).data.copy_(value)
@@ -342,7 +347,8 @@ class ReplicaSynchronizer:
 
     def _gradient_norm(self) -> float:
         """Return the norm of this replica's unclipped gradient. Collective over its shards."""
-        if self._has_scaler:  # a rule that declares this need has been refused at the start
+        # Rules that declare `reads_gradient_norm` were refused at setup; this catches the rest.
+        if self._has_scaler:
             raise UsageError(f"a rule {NORM_WITH_SCALER}")
         if self._norm is None:
             raise UsageError(

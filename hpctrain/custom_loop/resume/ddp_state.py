@@ -54,7 +54,7 @@ class BucketOrder:
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self._ddp = ddp
         self._rebuilt: list[Tensor] = []
-        """The parameters in their final order. Asking DDP for it allocates all buckets again."""
+        """The parameters in bucket order, cached because asking DDP reallocates all buckets."""
 
     def save(self, tracked: Iterable[object]) -> list[str]:
         """Return the parameter names in bucket order; [] if it cannot be restored. Collective.
@@ -64,8 +64,9 @@ class BucketOrder:
         """
         if not self._can_be_restored(tracked):
             return []
-        if not self._rebuilt and dist.is_initialized():  # a script may end without its group
-            # Right after the first step, this is what the next forward pass would do.
+        # The script may have destroyed its process group before the final checkpoint.
+        if not self._rebuilt and dist.is_initialized():
+            # Right after the first step, DDP would rebuild its buckets only in the next forward.
             torch_compat.rebuild_ddp_buckets(self._ddp)
             buckets = torch_compat.get_ddp_buckets_if_rebuilt(self._ddp) or []
             self._rebuilt = [p for bucket in buckets for p in bucket.parameters()]
@@ -97,16 +98,18 @@ class BucketOrder:
         return {strip_wrapper_prefixes(n): p for n, p in self._ddp.module.named_parameters()}
 
     def _can_be_restored(self, tracked: Iterable[object]) -> bool:
-        """Return False if DDP or a communication hook would not stand the all-reduce of zeros."""
+        """Return False if the backward pass that `restore` simulates could break DDP or a hook."""
         ddp = self._ddp
         if ddp.static_graph or torch_compat.ddp_option_that_bypasses_hooks(ddp):
             return False
         if any(getattr(layer, "sparse", False) is True for layer in ddp.module.modules()):
-            return False  # DDP cannot stand in for a sparse gradient
+            # The simulated backward pass cannot supply a sparse gradient.
+            return False
         hooks = [hook for hook, _ in torch_compat.ddp_comm_hooks(ddp)]
         if all(hook in _STATELESS_HOOKS for hook in hooks):
             return True
-        # The checkpoint then undoes what the extra call does to the hook's state.
+        # The simulated pass changes the hook's state, which is harmless if a checkpoint restores
+        # it.
         ids = set(map(id, tracked))
         return any(id(state) in ids for state in comm_hook_states(ddp))
 

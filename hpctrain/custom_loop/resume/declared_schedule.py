@@ -14,7 +14,8 @@ class DeclaredSchedule:
         self.scheduler = scheduler
         self.members = torch_compat.nested_schedulers(scheduler)
         self.lengths = torch_compat.schedule_lengths(scheduler)
-        if self.step > 0:  # the script's own resume code has replaced what it declared
+        if self.step > 0:
+            # The script has already loaded a scheduler state over the declared settings.
             self.lengths = [0]  # 0 stands for an unknown length
         self._declared = self._read(torch_compat.SCHEDULE_SETTINGS)
         self._start = self._read(torch_compat.SCHEDULE_PROGRESS)
@@ -36,7 +37,7 @@ class DeclaredSchedule:
         new_rates = self._replay(step)
         self._moved = self._read(torch_compat.SCHEDULE_SETTINGS + torch_compat.SCHEDULE_PROGRESS)
         if is_running:
-            # A factor keeps what the script or another scheduler has done to the learning rate.
+            # Scaling by a ratio preserves learning rate changes by the script or other schedulers.
             rates = zip(old_rates, new_rates, strict=True)
             self._lr_factors = [new / old if old else 1.0 for old, new in rates]
 
@@ -50,7 +51,8 @@ class DeclaredSchedule:
     def _replay(self, steps: int) -> list[float]:
         """Step the scheduler from its start, and return the rates; the optimizer is unchanged.
 
-        Setting the step count is not enough, since most schedulers derive a rate from the last.
+        Setting the step count is not enough, since most schedulers derive each learning rate from
+        the previous one.
         """
         optimizer = self.scheduler.optimizer
         groups = optimizer.param_groups

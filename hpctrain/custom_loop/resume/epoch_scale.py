@@ -1,4 +1,4 @@
-"""Measures how another world size changes an epoch's batches, and converts steps by that."""
+"""Measures how a new world size changes the batches per epoch, and converts step counts."""
 
 from __future__ import annotations
 
@@ -15,9 +15,12 @@ from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.transport.communicator import Communicator
 
 MIN_RESOLUTION = 4
-"""A guessed epoch has at least this many steps, or almost any length would seem proportional."""
+"""The minimum for an estimate of the steps per epoch.
+
+With fewer steps, the rounding tolerance would make almost any length seem to follow the world size.
+"""
 _MAX_RESOLUTION = 50
-"""Lengths are compared as if they were rounded to at most this many steps: to about 4 %."""
+"""The maximum number of steps assumed for rounding, which gives a tolerance of about 4 %."""
 
 
 @dataclass
@@ -27,13 +30,13 @@ class EpochScale:
     stretch: Fraction = Fraction(1)
     """The new number of batches in an epoch, divided by the old one."""
     repeated: Fraction = Fraction(0)
-    """The batches, of the new size, by which the loader has gone back."""
+    """The number of batches, of the new size, that the resumed loader repeats."""
     repeated_epochs: Fraction = Fraction(0)
     """`repeated` as a share of an epoch."""
     epochs: float = 0.0
     """The number of epochs before the checkpoint."""
     assumed_epoch_steps: int = _MAX_RESOLUTION
-    """Stands in for an epoch's steps if no loader shows them: the shortest loop's."""
+    """The steps per epoch to assume without a loader: the length of the shortest `steps` loop."""
     loop_decides: bool = False
     """True if only a loop over `steps` shows whether the training has a new length."""
 
@@ -44,7 +47,10 @@ class EpochScale:
         old_ranks: int,
         record: LoopRecord,
     ) -> str:
-        """Compare this job with a checkpoint of `old_ranks`, and describe that. Collective."""
+        """Compare this job's batches with those of the checkpoint. Collective.
+
+        `old_ranks` is the checkpoint's world size. Returns a description of the changes.
+        """
         self.stretch = Fraction(old_ranks, comm.size)
         if "ends" not in record:  # no loop over `steps`, so all finished iterations were epochs
             self.epochs = record.get("done", 0)
@@ -63,7 +69,8 @@ class EpochScale:
         # Scripts round the length itself, or with gradient accumulation an epoch's steps.
         resolution = min(old, steps_per_epoch, _MAX_RESOLUTION)
         deviation_steps = abs(new / old - self.stretch) * resolution
-        return deviation_steps <= 1 + self.stretch  # one new step and one old step
+        # Allow a rounding error of one new step plus one old step.
+        return deviation_steps <= 1 + self.stretch
 
     def steps_per_epoch(self, step: int) -> float:
         """Estimate the steps per epoch of a counter that was at `step` at the checkpoint."""
@@ -106,7 +113,7 @@ class EpochScale:
         return text
 
     def _broadcast_comparison(self, comm: Communicator) -> None:
-        """Adopt rank 0's results, since unequal loaders would move the ranks apart. Collective."""
+        """Adopt rank 0's results, so that ranks with unequal loaders still agree. Collective."""
         own = [self.epochs, str(self.stretch), str(self.repeated), str(self.repeated_epochs)]
         epochs, stretch, repeated, repeated_epochs = comm.broadcast_json(own)
         self.epochs = epochs

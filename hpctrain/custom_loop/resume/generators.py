@@ -1,4 +1,4 @@
-"""Finds a script's random generators, and reads, sets and seeds all kinds alike. Local."""
+"""Finds a script's random generators, and reads, sets and seeds those of any library. Local."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hpctrain.params import stateful_objects
 LIBRARIES = ("torch", "python", "numpy")
 """The names of the global generators of the CPU."""
 SHARED = "shared."
-"""The prefix of those that `attach` and `reconcile` keep equal on all ranks."""
+"""The name prefix of the generators that `attach` and `reconcile` keep equal on all ranks."""
 _MAX_NESTING = 3
 _MAX_MEMBERS = 64
 """These bound the search, because a tracked dictionary may hold a long history of metrics."""

@@ -42,7 +42,9 @@ _RANDOM_MARKS = "random.marks"
 class LoopCheckpoints:
     """Writes and restores checkpoints of a script's objects, RNG state and position.
 
-    It owns the phase of the resume (`phases.py`). Others only tell it where the script is.
+    This class tracks the phase of the resume (`phases.py`), and callers report the places that the
+    script reaches. The replay is the phase in which a resumed script repeats code that ran before
+    the checkpoint.
 
     Args:
         comm: The communicator of the training ranks.
@@ -77,11 +79,11 @@ class LoopCheckpoints:
         self._restored: dict[str, State] = {}
         """The loaded checkpoint, kept during the replay."""
         self._record: LoopRecord = {}
-        """Its "loop" part."""
+        """The "loop" component of the loaded checkpoint."""
         self._joined: tuple[dict[str, State], bytes] | None = None
         """A restored checkpoint that `join` wrote and its checksum, kept until training goes on."""
         self._methods_size = CheckpointSize(0, 0)
-        """The share of the residuals and the rules in a checkpoint."""
+        """The checkpoint size of the error-feedback residuals and the synchronization rules."""
         self._saved_point: object = None
         """The loop and loader position at the last checkpoint."""
         self.has_unsaved_update = False
@@ -95,7 +97,8 @@ class LoopCheckpoints:
         stored = restore.load_checkpoint_scalars(checkpoint.path) if checkpoint else {}
         for number, model in enumerate(state.models):
             model.restore_buckets(str(number), stored)
-        current = self._collect()  # also refuses now what could not be saved later
+        # Collecting the state also raises now for objects that could not be saved later.
+        current = self._collect()
         methods = {
             n: p for n, p in current.items() if n.startswith(("exchange.", "sync.", "replicas"))
         }
@@ -153,7 +156,10 @@ class LoopCheckpoints:
         return self._phase
 
     def reach(self, place: Place) -> bool:
-        """Make the transition of a place, and return True if it has restored. Collective then."""
+        """Advance the phase for a place that the script has reached.
+
+        Returns True if the checkpoint was restored again, in which case the call is collective.
+        """
         if (self._phase, place) not in TRANSITIONS:
             return False
         restores, phase = TRANSITIONS[self._phase, place]
@@ -179,7 +185,7 @@ class LoopCheckpoints:
             self.has_unsaved_update = False
 
     def _restore_again(self) -> None:
-        """Undo what the script has changed since `resume`. Collective."""
+        """Restore the checkpoint again, to undo the script's changes since `resume`. Collective."""
         self.setup.restore_requires_grad(self._record)
         self._restore(self._restored, at_batch=True)
         self.has_unsaved_update = False
@@ -196,13 +202,15 @@ class LoopCheckpoints:
             is_last=position.loops.is_at_saved_loop,
         )
         position.loops.declare_steps(start, end, convert)
-        if is_saved:  # other units are no progress, and must not cause a checkpoint
+        if is_saved:
+            # Converting the loop index is not progress, and must not cause a checkpoint.
             self._saved_point = position.resume_point
 
     def begin_join(self) -> bool:
         """Undo the changes that a complete run has repeated after its last loop. Collective.
 
-        A `break` writes no checkpoint, so the one from `join` holds these changes already.
+        Leaving a loop with `break` writes no checkpoint, so the checkpoint that `join` wrote in the
+        earlier job already holds these changes.
 
         Returns:
             True if there were any.
@@ -215,7 +223,7 @@ class LoopCheckpoints:
             _, restored_checksum = joined
             has_changed = restored_checksum != self._checksum()
         changes = self._comm.allgather_json(has_changed)
-        # Undo the changes only if no rank has trained, and some rank has any.
+        # Undo the changes only if no rank has trained and the state has changed on some rank.
         if joined is None or None in changes or not any(changes):
             return False
         parts, _ = joined
@@ -249,7 +257,9 @@ class LoopCheckpoints:
 
     def start(self, progress: TrainingProgress, *, after_loop: bool = False) -> None:
         """Start writing a checkpoint of the current state in the background. Collective."""
-        parts = self._collect(after_loop)  # first: it ends epochs that the loop broke out of
+        # Collect before reading the position, since collecting ends epochs that were left by
+        # `break`.
+        parts = self._collect(after_loop)
         self._joined = None
         self._saved_point = self._position.resume_point
         self.has_unsaved_update = False

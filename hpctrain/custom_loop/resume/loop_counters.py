@@ -82,7 +82,8 @@ class ResumableLoopCounters:
         loop = self.next_loop
         if loop <= self._resume_loop:
             old_end = self.step_ends.get(str(loop), 0)
-            # A loop counts from 0 or 1. Any other start is progress, and scales with the end.
+            # A loop counts from 0 or 1. Any other start means that steps are already done, so it is
+            # rescaled together with the end.
             first = 1 if start == 1 else 0
             done = convert(self._indices[loop] - first, old_end - first, end - first)
             self._indices[loop] = first + done
@@ -158,7 +159,7 @@ class ResumableLoopCounters:
         After a resume, each loader skips the epochs that it had completed before the checkpoint.
         """
         self.next_loop = loop + 1
-        # Any iteration but the checkpoint's own is new, and ends the resume.
+        # Any iteration other than the one in which the checkpoint was taken ends the resume.
         if loop > self._resume_loop or self._indices[loop] != index:
             self._indices[loop:] = [index]  # this also forgets the loops inside the last iteration
             self._resume_loop = -1

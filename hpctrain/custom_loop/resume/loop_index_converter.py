@@ -53,7 +53,8 @@ class LoopIndexConverter:
         end_has_scaled = old_end > 0 and self._scale.follows_world_size(
             old_end, end, steps_per_epoch
         )
-        # A finished loop with a later end is then extended, even if the factor happens to fit.
+        # Treat a finished loop with a larger end as extended, even if the end happens to have grown
+        # in proportion to the batches per epoch.
         if may_be_extended and not is_nested and old_end <= index < end:
             end_has_scaled = False
         schedules_follow = self._schedules.do_all_follow
@@ -65,7 +66,8 @@ class LoopIndexConverter:
             fraction_done = Fraction(index, old_end) - self._scale.repeated_epochs
             moved = max(math.ceil(fraction_done * end), 0)
         elif end_has_scaled and (is_nested or schedules_follow):
-            # An outer loop moves only with its schedule, or the two would end apart.
+            # Convert an outer loop only if its schedulers were converted, so that both end
+            # together.
             moved = self._scale.convert_step(index, old_end, end)
         if moved != index:
             self._report(

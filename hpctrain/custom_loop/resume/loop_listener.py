@@ -1,4 +1,4 @@
-"""The moments of a tracked loop at which `checks/` looks at the script."""
+"""The callbacks through which `checks/` inspects a tracked training loop."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from torch.optim import Optimizer
 
 
 class LoopListener:
-    """Is told what a loop does, and changes nothing. This base class ignores all of it. Local."""
+    """Observes a training loop without changing it. The default methods do nothing. Local."""
 
     def on_outer_loop(self, *, counts_steps: bool) -> None:
         """Note that an outermost loop over `epochs` or `steps` begins."""
@@ -18,7 +18,7 @@ class LoopListener:
         """Note that this job has made its first update."""
 
     def on_epoch_end_or_save(self) -> None:
-        """Note a moment that is rare enough for a slow check."""
+        """Note an epoch's end or a checkpoint; both are rare enough for slow checks."""
 
     def on_unsaved_optimizer_step(self, optimizer: Optimizer) -> None:
         """Note the step of an optimizer that is in no checkpoint."""

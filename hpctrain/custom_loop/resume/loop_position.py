@@ -86,13 +86,13 @@ class LoopPosition:
         return self.counts_epochs and is_first and next_trained == loader.length
 
     def knows_held_batches(self) -> bool:
-        """Return True if a checkpoint can name all batches that wrappers have fetched ahead."""
+        """Return True if the number of prefetched batches is known for every loader."""
         return all(loader.lookahead.allows_checkpoint() for loader in self.loaders.values())
 
     def note_batch_request(self, loader: PositionTrackingLoader) -> None:
         """Record that the script asks a loader for a batch, and find the lead loader.
 
-        Of several loaders that are zipped or nested, that is the one that was read first.
+        Among zipped or nested loaders, the lead loader is the one that was read first.
         """
         active = [other for other in self._active_loaders if other.is_iterating or other is loader]
         if loader not in active:
@@ -109,8 +109,9 @@ class LoopPosition:
     def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
         """Return True if the batch that was just requested begins a new training step.
 
-        The lead loader begins the step. It does not once it is exhausted: the code after its loop
-        belongs to the last batch, and the other loaders' epochs are about to be abandoned.
+        A batch of the lead loader begins a step, unless that loader is exhausted. In that case, the
+        code after its loop still belongs to the last batch, and the other loaders' epochs are about
+        to be abandoned.
         """
         return self._active_loaders[0] is loader and not loader.is_exhausted
 

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 
 class LoopRecord(TypedDict, total=False):
-    """Where a script was, and how it had started. The names are keys in checkpoint files.
+    """A script's loop positions and initial settings. The field names are keys in checkpoints.
 
     An earlier release may have left out any of them.
     """
@@ -24,11 +24,11 @@ class LoopRecord(TypedDict, total=False):
     idle: int
     """The epochs that read no tracked loader."""
     was_idle: bool
-    """True if the last epoch was one of them."""
+    """True if the last epoch read no tracked loader."""
     after_loop: bool
     """True if a loop's end or `join` wrote the checkpoint."""
     at_join: bool
-    """True if `join` wrote it."""
+    """True if `join` wrote the checkpoint."""
     setup: str
     """JSON: the settings of the optimizers and schedulers in the run's first job."""
     requires_grad: str

@@ -1,7 +1,8 @@
-"""Tells the steps of a script's loop from its other work, for the account of node-hours.
+"""Times a loop's training steps separately from its other work, for the node-hour accounting.
 
-A step lasts from the request for its batch to its last optimizer step, or to the next batch if it
-has none, as in a gradient accumulation. What follows the update is outside steps.
+A step lasts from the request for its batch to its last optimizer step. Without an optimizer step,
+as in gradient accumulation, it lasts until the next batch. The time after an update is counted as
+"outside_steps".
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ class LoopTimer:
     def end_control(self) -> None:
         """Mark that the ranks have agreed whether to save or to stop."""
         self._timer.mark("control", self._position.step)
-        self._is_in_step = not self._position.loaders  # otherwise a fetched batch begins it
+        # With tracked loaders, a step begins only when a batch has been fetched.
+        self._is_in_step = not self._position.loaders
 
     def end_update(self) -> None:
         """Mark that an optimizer has stepped."""

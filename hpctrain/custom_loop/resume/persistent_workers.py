@@ -32,18 +32,26 @@ class PersistentWorkerStarts:
         self._started: list[str] = []
         """A description of each such loader, by which a later job recognizes it."""
         self._started_earlier: list[str] = []
-        """Those of them that this job has yet to start."""
+        """The loaders that earlier jobs have started, and this job has not started yet."""
         self._created_in_loop: WeakSet[Any] = WeakSet()
         self.is_training = False
-        """True from the first batch on. A loader that is created later draws in every job."""
+        """True from the first batch on.
+
+        A loader that is created later draws its seed in every job, and needs no correction.
+        """
 
     def watch(self, patches: ExitStack) -> None:
-        """Observe all data loaders, and shield their workers, until `patches` is closed."""
-        if threading.current_thread() is threading.main_thread():  # no other handles signals
+        """Observe all data loaders until `patches` is closed.
+
+        Their worker processes are also made to ignore the job's stop signals.
+        """
+        # Only the main thread can handle signals.
+        if threading.current_thread() is threading.main_thread():
             kinds: list[type] = [DataLoader]
             if torchdata := sys.modules.get("torchdata.stateful_dataloader"):
                 kinds.append(torchdata.StatefulDataLoader)
-            # The first observer runs last, so `_start` sees only the shield of a tracked pass.
+            # The first observer runs last, so `_start` finds `IgnoreStopSignals` on a loader only
+            # if a tracked pass has installed it.
             for kind in kinds:
                 shield = observe_method(kind, torch_compat.GET_ITERATOR, start_shielded_workers)
                 patches.enter_context(shield)
@@ -65,11 +73,11 @@ class PersistentWorkerStarts:
             self._created_in_loop.add(loader)
 
     def _start(self, start: Callable[..., Any], loader: Any, /) -> Any:
-        """Start a loader's workers, with a seed of their own if an earlier job has drawn one."""
+        """Start a loader's workers, without the global RNG if an earlier job drew their seed."""
         draws_once = loader.persistent_workers and loader.generator is None
         if not draws_once or threading.get_ident() != self._thread:
             return start(loader)
-        # A training pass over a tracked loader does the same itself.
+        # In a training pass, `ResumableLoader` avoids the extra draw itself.
         is_tracked_pass = isinstance(loader.worker_init_fn, IgnoreStopSignals)
         if (is_tracked_pass and torch.is_grad_enabled()) or loader in self._created_in_loop:
             return start(loader)

@@ -12,20 +12,20 @@ from enum import Enum, auto
 
 
 class Phase(Enum):
-    """What hpctrain does with the changes that a script makes to its objects."""
+    """The phase of a resume, which decides whether the script's changes to its objects are kept."""
 
     REPLAY_TO_BATCH = auto()
-    """They will be undone. The checkpoint was written before a batch."""
+    """Changes will be undone. The checkpoint was written before a batch."""
     REPLAY_TO_LOOP_END = auto()
-    """They will be undone. The checkpoint was written at the end of a loop, or by `join`."""
+    """Changes will be undone. The checkpoint was written at the end of a loop, or by `join`."""
     TRAINING = auto()
-    """They are kept. A new run begins in this phase."""
+    """Changes are kept. A new run begins in this phase."""
     JOINING = auto()
-    """They go into the last checkpoint, unless an earlier job's `join` has saved them already."""
+    """Changes go into the last checkpoint, unless an earlier job's `join` has saved them."""
 
 
 class Place(Enum):
-    """What the script has reached."""
+    """A point in the script at which the phase may change."""
 
     BATCH = auto()
     """The next batch of a tracked loader, or an iteration before which the script can stop."""

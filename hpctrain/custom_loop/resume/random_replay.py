@@ -62,13 +62,13 @@ class RandomReplay:
         self._of_rank_0: dict[str, _Snapshot] = {}
         """The marks of a checkpoint of another world size."""
         self._equal_when_saved: set[str] | None = None
-        """The states that were equal on its ranks, as "MARK:GENERATOR"; None if unknown."""
+        """The states that were equal on all saving ranks, as "MARK:GENERATOR"; None if unknown."""
         self._is_resized = False
         self._equal_in_script: set[str] = set()
         """The generators that the relaunched script has seeded alike on all ranks."""
 
     def visit(self, mark: str) -> None:
-        """Record the generators, or during a replay set them to what was recorded. Local."""
+        """Record the generators' states at a mark, or restore them during a replay. Local."""
         if self._is_replaying:
             self._replay(mark)
         elif self._uses_marks:

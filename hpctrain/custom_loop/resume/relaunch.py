@@ -1,4 +1,4 @@
-"""Decides what it means that the script of a complete run is launched again."""
+"""Detects whether a relaunched script may have more to train after its run was completed."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Relaunch:
         self.was_complete = found.get("complete", False)
         """True if an earlier job has completed this training."""
         self._had_script_finished = found.get("finished", False)
-        """True if it has also completed the trainings that follow in the script."""
+        """True if an earlier job has also completed the script's later trainings."""
         self._has_new_arguments = found.get("new_arguments", False)
         self._is_script_edited = found.get("edited", False)
 

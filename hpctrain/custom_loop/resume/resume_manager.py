@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 
 
 class ResumeManager:
-    """Opens a script's run folder, and puts the work at each batch boundary in order.
+    """Opens a script's run folder, and coordinates the work at each batch boundary.
 
     `LoopPosition` counts the steps, `StopCoordinator` decides when to save and stop,
     `LoopCheckpoints` saves and restores, and `RunReporter` logs. Collective to create and to end.
@@ -154,7 +154,8 @@ class ResumeManager:
         position = self.position
         if position.step == self._last_step or position.next_batch_is_last(loader=None):
             return None
-        # A plain loop and a `break` do not announce the end.
+        # A plain loop or a `break` does not report its end, so check if the script is still
+        # looping.
         has_trained = self._has_warmed_up or self.checkpoints.phase is Phase.REPLAY_TO_LOOP_END
         return None if has_trained and not is_script_in_loop(thread) else position.step
 
@@ -202,7 +203,8 @@ class ResumeManager:
         """Watch the script's optimizers, schedulers and loaders until the run closes. Local."""
         others = [obj for obj in state.objects.values() if hasattr(obj, "param_groups")]
         self._optimizers = [*state.optimizers, *others]
-        # After a resume, a round may come before such an optimizer's first step in this job.
+        # Register the extra optimizers now: after a resume, the replicas may synchronize before
+        # these optimizers have stepped.
         for synchronizer in filter(None, (model.synchronizer for model in state.models)):
             for optimizer in others:
                 synchronizer.rules.guard.add_optimizer(optimizer)
@@ -265,7 +267,8 @@ class ResumeManager:
                 raise
             finally:
                 replay.discard(mark)
-            # Plain steps must not pay for a mark. A step with an inner loop is like an epoch.
+            # Recording RNG states (a mark) is too slow for every step, so only epochs and steps
+            # with an inner loop do it.
             if loops.next_loop > loop + 1:
                 has_inner_loop = True
             needs_mark = has_inner_loop or not stops
@@ -279,7 +282,7 @@ class ResumeManager:
     def _begin_loop(self, start: int, end: int, unit: str) -> None:
         """Report bounds that are ignored, and restore a checkpoint of this loop's end.
 
-        The code before this loop has then taken effect once, and so will the code after it.
+        The restore ensures that the code before and after this loop takes effect exactly once.
         Collective.
         """
         loops = self.position.loops
@@ -312,10 +315,14 @@ class ResumeManager:
         self.checkpoint_at_loop_end(at_join=False)
 
     def _reach(self, place: Place) -> None:
-        """Undo the code that a resumed script has repeated, if this is the place. Collective."""
+        """Advance the resume's phase at `place`. Collective.
+
+        This may restore the checkpoint again, which undoes the code that the script has repeated.
+        """
         if not self.checkpoints.reach(place):
             return
-        self.reporter.metrics.discard_current_step_values()  # the last attempt recorded it
+        # The previous job has already logged the values that the repeated code has recorded.
+        self.reporter.metrics.discard_current_step_values()
         if self.measurement:
             self.measurement.restart_update()
 
@@ -354,7 +361,8 @@ class ResumeManager:
         # This check comes first, because a rank without a batch would hang the collectives below.
         if loader is not None:
             self._length_check.check_all_ranks_have_batch(loader)
-        # This also runs a round that a GradScaler has postponed, which a checkpoint must include.
+        # This also runs a replica synchronization that was postponed because of a GradScaler, so
+        # that a checkpoint includes it.
         self._rendezvous()
         for tracked in self.loaders.values():
             tracked.lookahead.restore_loop_rng()
@@ -366,7 +374,8 @@ class ResumeManager:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):
             self.note_last_step()
-            self._before_end()  # so that what the last epoch evaluates and saves is the result
+            # Average the replicas now, so that the last epoch evaluates and saves the final model.
+            self._before_end()
         # Optimizers create their state in the first update, so its size is known only now.
         if self.checkpoints.has_unsaved_update and not self._has_host_buffers:
             self._after_first_update()
@@ -385,7 +394,8 @@ class ResumeManager:
         has_next_batch = loader is None or not loader.is_exhausted
         self.reporter.finish_step(complete=has_next_batch)
         self._timer.end_control()
-        if not self._stops.stop_reason:  # ending a recording would delay the last checkpoint
+        # Skip the profiler when stopping, since ending its recording would delay the checkpoint.
+        if not self._stops.stop_reason:
             self._run_manager.profiler.end_batch()
         self._save_or_stop_if_due(begins_step=begins_step)
         self._run_manager.logger.update_status(self.position)
@@ -416,7 +426,8 @@ class ResumeManager:
         if self._stops.stop_reason:
             self._checkpoint_and_exit()
         self.listener.on_epoch_end_or_save()
-        self.reporter.flush()  # a resumed run does not record it again
+        # Write the pending metrics first, since a resumed run does not record them again.
+        self.reporter.flush()
         self.checkpoints.start(self.position)
 
     def dismiss_rerun_error(self, error: BaseException) -> bool:
@@ -530,7 +541,8 @@ class ResumeManager:
         self.note_last_step()
         self._watchdog.mark_step_phase("the end of the loop")
         self._stops.announce_loop_end()
-        self._timer.end_script_work()  # waiting for the other ranks is no stall of the checkpoint
+        # Do not count the wait for the other ranks as checkpoint time.
+        self._timer.end_script_work()
         if at_join and self.checkpoints.begin_join():
             self.warnings.warn(
                 "changed",

@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 
 class RunReporter:
-    """Writes what a script's run reports into its run folder. Collective to create.
+    """Writes a script's metrics and warnings into its run folder. Collective to create.
 
     Args:
         comm: The communicator of the training ranks.
         logger: Writes the files, on rank 0.
         position: The progress of training.
         state: The script's models.
-        measurement: What `diversity=` or `batch=` has asked for, if anything.
+        measurement: The object that implements `diversity=` or `batch=`, or None.
     """
 
     def __init__(

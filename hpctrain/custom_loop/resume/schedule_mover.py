@@ -1,4 +1,4 @@
-"""Decides which restored schedulers follow another world size, and moves them."""
+"""Decides which restored schedulers depend on the world size, and converts their step counts."""
 
 from __future__ import annotations
 
@@ -64,7 +64,10 @@ class ScheduleMover:
             schedule.apply_move()
 
     def _prepare(self, name: str, schedule: DeclaredSchedule) -> None:
-        """Prepare a schedule's move if its length has followed the loader's; warn if unknown."""
+        """Compute a scheduler's new step if its length has scaled with the batches per epoch.
+
+        Warns if the new length cannot be determined.
+        """
         step = schedule.step
         is_one_cycle = isinstance(schedule.scheduler, OneCycleLR)
         knows_lengths = all(schedule.lengths)
@@ -76,12 +79,14 @@ class ScheduleMover:
         if changed:
             follows = self._scale.follows_world_size(old, new, self._scale.steps_per_epoch(step))
         else:
-            # Rounding may hide a small change, and one repeated step would make this class raise.
+            # Rounding may hide a small change in length, and `OneCycleLR` raises an error if a
+            # repeated step takes it past its end.
             change_per_epoch = abs(1 - self._scale.stretch) * self._scale.steps_per_epoch(step)
             follows = is_one_cycle and knows_lengths and change_per_epoch < 1
         if follows:
             new_step = self._scale.convert_step(step, old, new)
-            if step == old and not is_one_cycle:  # it has ended, as that of an earlier stage has
+            if step == old and not is_one_cycle:
+                # A finished schedule, such as that of an earlier training stage, stays finished.
                 new_step = new
             is_running = step not in (0, old)  # neither at its start nor at its end
             schedule.prepare_move(new_step, is_running=is_running)

@@ -55,8 +55,10 @@ class ScheduleRescaler:
         )
         has_scheduler = any(isinstance(obj, LRScheduler) for obj in objects.values())
         self.may_be_extended = not (loaders or has_scheduler)
-        """True if a longer last loop asks for more training, even in proportion to the world size:
-        nothing suggests a length in epochs, or the user has changed the script of a complete run.
+        """True if a longer last loop means more training, and not a change of the world size.
+
+        This holds if there is no loader and no scheduler, or if the user has changed the script or
+        the arguments of a complete run.
         """
 
     def compare_sizes(self, old_ranks: int, record: LoopRecord) -> None:

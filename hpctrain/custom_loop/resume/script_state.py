@@ -38,7 +38,7 @@ _RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
 _LOADER_TYPES = (DataLoader, PositionTrackingLoader)
 _MEMBER_TYPES = (*_LOADER_TYPES, *wrappers.RNG_TYPES)
-"""What is looked for in a wrapper. A loader's own generators are saved with that loader."""
+"""The types to search a wrapper for. A loader's own generators are saved with that loader."""
 
 
 class ScriptCheckpointState:
@@ -222,7 +222,8 @@ class ScriptCheckpointState:
         self, parts: Mapping[str, State]
     ) -> dict[str, RankConsistencySpec]:
         """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
-        # Averaged weights may differ by each rank's initial values; rank 0's then serve all.
+        # Only trained objects count as sharded. Others, such as an EMA, may differ because of each
+        # rank's initial values, and rank 0's copy is then used for all ranks.
         sharded = self._trained_names()
         # A loader from `share` has the same state on all ranks, unless it holds the random states
         # of prefetched batches. All other objects may differ by rank.
@@ -312,8 +313,8 @@ class ScriptCheckpointState:
             if name in parts and name not in optimizers and not is_restored_loader:
                 with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
-        # This follows the other objects, whose load hooks may change a model.
-        # Reading is collective, so the ranks skip it only together.
+        # The models are restored after the other objects, whose load hooks may change a model.
+        # Reading is collective, so it is skipped only if the state is unchanged on all ranks.
         is_as_restored = at_batch and all(
             self._comm.allgather_json(self._fingerprint() == self._restored_fingerprint)
         )
@@ -342,7 +343,7 @@ class ScriptCheckpointState:
         return fingerprint_states(self.module_and_optimizer_states().values())
 
     def _lacks_param_groups(self, parts: Mapping[str, State]) -> bool:
-        """Return True if an optimizer can be restored only before the first batch."""
+        """Return True if an optimizer lacks saved parameter groups, which delays its restore."""
         optimizers = self._optimizer_adapters.items()
         return any(name in parts and o.lacks_param_groups(parts[name]) for name, o in optimizers)
 

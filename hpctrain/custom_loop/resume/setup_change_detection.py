@@ -102,7 +102,9 @@ class InitialSettingsSnapshot:
     def _is_progress(
         self, name: str, key: str, first: Mapping[str, Any], restored: Mapping[str, Any]
     ) -> bool:
-        """Return True if the loop changes a value, and the script may have loaded a later one.
+        """Return True if a setting's difference may come from training, not from an edit.
+
+        That happens if the loop changes the value, and the script loads its own checkpoint.
 
         Loading leaves an optimizer's `defaults` as they are, so these still show a real change.
         """

@@ -1,7 +1,7 @@
-"""Refuses a resume after layers have changed places, if some state follows their order.
+"""Refuses a resume if layers were reordered and some saved state depends on their order.
 
-Modules and optimizers are restored by name. But the flat vectors of an exchange or a rule have no
-names, and neither has a list of weights in an object of the script.
+Modules and optimizers are restored by name. The flat vectors of a gradient exchange or a
+synchronization rule, and lists of weights in the script's own objects, are restored by position.
 """
 
 from __future__ import annotations

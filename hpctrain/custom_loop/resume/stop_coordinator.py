@@ -58,7 +58,7 @@ class StopCoordinator:
         run_manager.check_pause = self._warn_of_long_pause
 
     def _warn_of_long_pause(self) -> None:
-        """Warn if unsaved work has waited long for the next batch. Local, in another thread."""
+        """Warn if the loop pauses for long while it has unsaved work. Local, in another thread."""
         stop = self._run_manager.stop
         limit_s = _LONG_PAUSE_WITH_SIGNAL_S if stop.is_signaled else _LONG_PAUSE_S
         # A loop's first steps may be slow because they compile, and they put little at risk.
@@ -97,7 +97,10 @@ class StopCoordinator:
         return reduced
 
     def announce_loop_end(self) -> None:
-        """Answer the poll of a rank that asks for another batch, and would hang. Collective."""
+        """Announce this rank's loop end. Collective.
+
+        Any rank that asks for another batch then raises an error instead of hanging.
+        """
         if self._is_synchronous:
             self._poller.allreduce_if_due(self.n_polls, MaxReducedFlags(_LOOP_ENDED_CODE))
 

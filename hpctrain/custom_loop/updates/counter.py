@@ -1,9 +1,10 @@
 """Combines the steps of a model's optimizers into updates, in which each steps at most once.
 
-An update ends when all optimizers that are expected in it have stepped. At first these are the ones
-that the script has given. Later each is expected after the same interval as between its last two
-steps, so one that starts late, or steps in every fifth update, holds up no other. If an expected
-step does not come, the update ends just before some optimizer steps for the second time.
+An update ends when all optimizers that are expected in it have stepped. At first, the optimizers
+that the script has passed to hpctrain (the given ones) are expected. Later, each optimizer is
+expected after the same interval as between its last two steps, so an optimizer that starts late or
+steps rarely does not delay the update. If an expected step does not come, the update ends just
+before some optimizer steps for the second time.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ class UpdateCounter:
     """Calls one function when an update begins, and one when it ends. Local.
 
     Args:
-        hooks: Those of the model.
+        hooks: The hooks on the model's optimizers.
         on_begin: Called before the first step of an update.
         on_end: Called after its last step.
     """
@@ -71,7 +72,8 @@ class UpdateCounter:
         if (key := self._find_key(step.optimizer)) is None:
             return
         last, _ = self._history.get(key, (0, 0))
-        if last != self._update:  # else it wraps the optimizer that has just stepped
+        # If `last` is this update, the optimizer wraps another one that has just stepped.
+        if last != self._update:
             interval = self._update - last if last else 1
             self._history[key] = (self._update, interval)
         expected_updates = (update + gap for update, gap in self._history.values())
@@ -88,7 +90,8 @@ class UpdateCounter:
     def end_batch(self) -> None:
         """Align the updates with the batches, since a checkpoint must fall between two updates.
 
-        An update may span several batches, unless it has begun in one that has ended another.
+        An update may span several batches. But if it began in a batch in which the previous update
+        ended, it ends with that batch.
         """
         if self._has_ended_in_batch:
             self.end_update()
@@ -107,7 +110,8 @@ class UpdateCounter:
     def _find_key(self, optimizer: Optimizer) -> int | None:
         """Return a number that identifies an optimizer after a resume too; None if not counted.
 
-        It is negative for a given one, and else the position of its first parameter in the model.
+        The key is negative for an optimizer in `hooks.given`. For any other optimizer, it is the
+        position of its first parameter in the model.
         """
         if optimizer not in self._keys and self.includes_others:
             held = set(optimizer_params(optimizer))
@@ -120,7 +124,7 @@ class UpdateCounter:
 def call_after_updates(
     hooks: UpdateHooks, stage: Stage, listener: Callable[[], None]
 ) -> Callable[[], None]:
-    """Call `listener` after each update, and return a function that stops that. Local."""
+    """Call `listener` after each update, and return a function that unregisters it. Local."""
     counter = UpdateCounter(hooks, lambda: None, listener)
     return hooks.subscribe(
         stage, {Event.STEP_CALLED: counter.before_step, Event.AFTER_UPDATE: counter.after_step}

@@ -1,7 +1,7 @@
 """The only owner of hooks on a script's optimizers. Everything else subscribes to its events.
 
-The events of one optimizer come in the order of `Event`, and the listeners of one event run in the
-order of `Stage`, whenever they have subscribed.
+The events of one optimizer come in the order of `Event`. The listeners of one event run in the
+order of `Stage`, regardless of when they subscribed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from hpctrain.params.memory_format import match_optimizer_state_strides
 
 
 class Event(enum.Enum):
-    """What the loop does with an optimizer of the model. Listeners get an `OptimizerStep`."""
+    """An action of the loop on one of the model's optimizers. Listeners get an `OptimizerStep`."""
 
     GRADIENTS_DISCARDED = enum.auto()
     """The loop has cleared gradients that no step has applied. Listeners get their parameters."""
@@ -57,7 +57,7 @@ class Stage(enum.IntEnum):
     """The order in which the listeners of one event run."""
 
     RESTORE = enum.auto()
-    """Undo what `OVERRIDE` has changed."""
+    """Undo the changes of the `OVERRIDE` stage."""
     CHECKS = enum.auto()
     """Refuse a wrong loop before any state has changed."""
     EXCHANGE = enum.auto()
@@ -283,7 +283,10 @@ class UpdateHooks:
         self._report(Event.ANY_OPTIMIZER_STEPPED, optimizer)
 
     def _on_backward(self, _: Tensor) -> None:
-        """End the steps that have raised, which a backward pass outside a closure reveals."""
+        """End steps that are still open at a backward pass outside a closure.
+
+        Such steps must have raised an exception.
+        """
         steps = list(self._running.values())
         if not any(step.is_in_closure for step in steps):
             for step in steps:
@@ -318,7 +321,7 @@ class UpdateHooks:
             result = method(scaler, optimizer, *args, **kwargs)
         finally:
             call.scaler = None
-        # torch has no hook for a skipped step, which shows only in that no other hook has run.
+        # torch has no hook for a skipped step, so infer the skip from the step hooks not running.
         if scaler.is_enabled() and not call.has_stepped and optimizer in self._hooks:
             step = OptimizerStep(optimizer, optimizer in self.given, scaler)
             self._report(Event.UPDATE_SKIPPED, step)

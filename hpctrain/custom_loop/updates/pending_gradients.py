@@ -43,8 +43,8 @@ def have_zero_gradients(parameters: Iterable[Tensor]) -> bool:
 class PendingGradients:
     """The gradients of a model that no optimizer step has applied yet. All methods are local.
 
-    It has no hooks, so a loop pays for it only if some method needs it. That method calls
-    `on_gradient` from a hook of its own.
+    This class registers no hooks, so it costs nothing unless it is used. Code that needs it calls
+    `on_gradient` from its own autograd hook.
 
     Args:
         model: The model.
@@ -62,7 +62,7 @@ class PendingGradients:
         self._pass_id: int | None = None
         self._is_in_pass = False
         self.reads_values: Callable[[], bool] = lambda: False
-        """Returns True to detect `p.grad.data.zero_()` too, which takes a wait for the GPU."""
+        """Returns True if `p.grad.data.zero_()` must be detected, which needs a GPU sync."""
         self.changed: set[Tensor] = set()
         """Parameters whose pending gradients were cleared or overwritten; a reader empties it."""
 

@@ -23,7 +23,7 @@ class UnappliedGradDetector:
 
     Args:
         optimizer: The optimizer that applies them; gradients of other parameters are ignored.
-        hooks: Those of its model. FSDP2 accumulates outside `.grad`, so the forward passes of a
+        hooks: The model's hooks. FSDP2 accumulates outside `.grad`, so the forward passes of a
             sharded model are watched too.
     """
 
@@ -36,7 +36,10 @@ class UnappliedGradDetector:
         self._watched: Tensor | None = None
         """A parameter whose gradient was unapplied at the last poll."""
         self._was_discarded = False
-        """True if the loop has cleared that gradient unused, as a GAN does the discriminator's."""
+        """True if the loop has cleared the watched gradient without applying it.
+
+        A GAN does so with the gradients that the generator's loss leaves in the discriminator.
+        """
         self._has_stepped = False
         """True if the optimizer has stepped since the last poll."""
         self._gradient_hook = ExitStack()
