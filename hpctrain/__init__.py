@@ -73,7 +73,8 @@ def __dir__() -> list[str]:
     return __all__
 
 
-# It comes before the file finder, which would load a moved package's modules a second time.
+# This finder must precede Python's file finder, which would load the modules of a moved package a
+# second time under their old names.
 sys.meta_path.insert(0, MovedNameFinder())
 
 # A scheduler may send SIGUSR1 while the script is still importing.

@@ -17,7 +17,8 @@ def main() -> None:
         from hpctrain.compat.outdated_packages import describe_outdated_packages
         from hpctrain.errors import BackendError
 
-        # Only a failure pays for this check, and an old package that works is left alone.
+        # Package versions are checked only after a failure, so a normal start loses no time and an
+        # old package that works is not reported.
         if outdated := describe_outdated_packages():
             print(f"hpctrain: {error.__cause__ or error}\n{outdated}", file=sys.stderr)
             if isinstance(error, ImportError):
@@ -26,20 +27,22 @@ def main() -> None:
 
 
 def _run_command() -> None:
-    if sys.argv[1:2] == ["job-script"]:  # not for people, and a restart need not wait for typer
+    # Only job scripts call this command. It bypasses typer, whose import would delay a restart.
+    if sys.argv[1:2] == ["job-script"]:
         from hpctrain.launch.restart.command import answer_job_script
 
         sys.exit(answer_job_script(sys.argv[2:]))
     from hpctrain.cli.main import run_command_line
 
-    # The other commands that a job script calls must work even if the archive is damaged.
+    # Only `train` uses the job's archive of frozen code. The other commands that a job script calls
+    # must work even if that archive is damaged.
     if sys.argv[1:2] == ["train"] and os.environ.get("HPCTRAIN_CODE"):
         _use_frozen_code_or_exit()
     sys.exit(run_command_line(sys.argv[1:]))
 
 
 def _use_frozen_code_or_exit() -> None:
-    """Make the functions that a configuration names come from the job's frozen code."""
+    """Import the user's functions from the copy of the code that was archived for this job."""
     from hpctrain.cli.main import _report_startup_error
     from hpctrain.launch.frozen_code import FrozenCodeError, use_frozen_code
     from hpctrain.transport.launcher_env import detect_launcher_from_env

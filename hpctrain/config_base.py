@@ -321,7 +321,8 @@ def import_user_object(setting: str, kind: str) -> Any:
         module = importlib.import_module(module_name)
     except ModuleNotFoundError as error:
         package, _, attribute = (error.name or "").rpartition(".")
-        # True if the named module or a parent of it is missing, and not something that it imports.
+        # True if the named module or its parent package is missing; False if the missing module is
+        # one that the named module imports.
         is_missing = f"{module_name}.".startswith(f"{error.name}.")
         if is_missing and package in sys.modules and hasattr(sys.modules[package], attribute):
             path = f"{module_name.removeprefix(f'{package}.')}.{name}"
@@ -335,7 +336,8 @@ def import_user_object(setting: str, kind: str) -> Any:
         ) from error
     try:
         target: Any = module
-        # Each step is checked, or "mine:os.system" would reach the standard library.
+        # Check every attribute along the path, or "mine:os.system" would reach the standard
+        # library.
         for part in name.split("."):
             if target is not module and _is_stdlib_object(target):
                 raise _stdlib_forbidden_error(setting)
@@ -397,7 +399,8 @@ class TaggedConfigUnion:
         """Return the union's JSON schema: one of the members, with any keys for a custom class."""
         all_members = schema["metadata"]["members"]
         allows_custom = any(map(_is_user_config_class, all_members))
-        # A member for functions also covers the keys of user-defined classes.
+        # If the union has a config class for user functions, that class's schema also stands for
+        # user-defined classes, so their base class is left out.
         has_function = any(map(_names_user_function, all_members))
         members = [m for m in all_members if not (_is_user_config_class(m) and has_function)]
         union = core_schema.union_schema([_pydantic_schema_with_ref(m) for m in members])
@@ -453,7 +456,8 @@ class TaggedConfigUnion:
         try:
             target = import_user_object(setting, kind)
         except ConfigError as error:
-            # A section without keys of its own may well name a function, and not a class.
+            # If all of the section's keys fit the config class for user functions, assume that
+            # `kind` names a function rather than a class.
             if function and function.model_fields.keys() >= value.keys():
                 return function  # the import fails again, and is reported, when training starts
             raise PydanticCustomError("own", "{why}", {"why": str(error)}) from None

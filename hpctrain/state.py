@@ -49,7 +49,9 @@ parameters nor buffers, and for an optimizer's parameters that belong to no save
 """
 FROM_RANK_0 = "from_rank_0"
 """Name of the counter that marks a component that no optimizer trains, such as an averaged model.
-Perhaps only rank 0 updates it, so rank 0's tensors take the place of a mean over ranks or replicas.
+
+A script may update such a component on rank 0 only, so rank 0's tensors are used instead of a mean
+over ranks or replicas.
 """
 ORDER = "order"
 """Name of a model's counter that lists its parameters and buffers as JSON, in the order in which
@@ -158,8 +160,10 @@ class Placed:
     pieces: FlatVectorLayout | None = None
     """The tensor's ranges in the flat vector; set only for placement "pieces"."""
     owner: int | None = None
-    """The rank that writes the tensor for all that hold it. A component sets it only for placement
-    "replica"; by default, rank 0 writes replicated tensors and each rank its others.
+    """The rank that writes the tensor on behalf of all ranks that hold it.
+
+    A component sets `owner` only for placement "replica". By default, rank 0 writes the replicated
+    tensors, and each rank writes its own non-replicated tensors.
     """
     is_common: bool = False
     """True if some other ranks should hold the same piece. Equal copies are written once."""
@@ -257,5 +261,5 @@ class Stateful(Protocol):
 
 
 def strip_wrapper_prefixes(name: str) -> str:
-    """Remove what torch.compile and activation checkpointing add to a tensor's name. Local."""
+    """Strip the prefixes of torch.compile and activation checkpointing from a name. Local."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

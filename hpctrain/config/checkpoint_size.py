@@ -36,7 +36,9 @@ def estimate_bytes_per_parameter(
     for rule, group_of in zip(run.sync, by_rule, strict=True):
         vectors += rule.checkpoint_vectors(len(set(replica_of)), len(set(group_of)))
     exact = sum(count * copies for count, copies in vectors)
-    exact += _count_leader_residuals(run, levels)  # a compact checkpoint adds them to the others
+    # Only an exact checkpoint stores these residuals separately. A compact checkpoint adds them to
+    # the other residuals.
+    exact += _count_leader_residuals(run, levels)
     itemsize = 8 if run.train.dtype == "float64" else 4
     dropped = sum(rule.n_optional_vectors for rule in run.sync)
     compact = sum(count for count, _ in vectors) - dropped
@@ -44,7 +46,11 @@ def estimate_bytes_per_parameter(
 
 
 def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
-    """Return the number of groups whose slice leaders hold a residual of top-k."""
+    """Return the number of groups of nodes that keep an extra top-k error-feedback residual.
+
+    A group's residual is held by its slice leaders, the ranks that each exchange one slice of the
+    gradient with the other groups.
+    """
     if run.exchange.kind != "topk" or run.exchange.scope != "world":
         return 0
     try:
@@ -55,10 +61,14 @@ def _count_leader_residuals(run: Run, levels: HardwareHierarchy) -> int:
 
 
 def _model_vectors(run: Run, replica_of: Sequence[int], node_of: Sequence[int]) -> SavedVectors:
-    """Return the (vectors, copies) of the model, the optimizer and the gradient exchange."""
+    """Count the model-sized vectors that the model, optimizer and gradient exchange save.
+
+    Each returned pair holds a number of vectors, and the number of distinct copies of those vectors
+    over all ranks.
+    """
     exchange = run.exchange
     optimizer = run.optimiser
-    moments = 2  # as Adam keeps
+    moments = 2  # Assume two moment vectors, as in Adam.
     if isinstance(optimizer, Sgd):
         moments = 1 if optimizer.momentum > 0 else 0
     n_ranks = len(replica_of)

@@ -69,7 +69,8 @@ def _import_path_of(value: Any, key: str) -> str:
         return f"{_import_path_of(value.__self__, key)}.{name}"
     if getattr(sys.modules.get(str(module)), name, None) is value:
         return f"{module}:{name}"
-    if _callable_name(value) == name:  # it was defined at the top level of its module
+    # The function or class was defined at the top level of its module.
+    if _callable_name(value) == name:
         problem = f"{key} is an earlier {name}, which has been replaced since"
         remedy = "create the dictionary again, so that it holds the new one"
         raise ConfigError(f"{_LABEL}: {problem} by another definition of that name; {remedy}")

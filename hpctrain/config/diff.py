@@ -34,7 +34,9 @@ class ConfigChange:
 
 
 _RELEASED_BUCKET_DEFAULT = ConfigChange("exchange.bucket_mib", "16.0", "unset")
-"""Releases up to 0.3.0 saved this default of top-k, which their runs keep without the key."""
+"""A difference that is ignored: releases up to 0.3.0 saved top-k's default bucket size, and their
+runs keep that size even if the key is now unset.
+"""
 
 
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:

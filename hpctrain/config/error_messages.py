@@ -64,7 +64,8 @@ def format_validation_errors(
         if first is not entry and entry["type"] == "string_pattern_mismatch":
             # The key takes fixed names or a custom function, so both errors become one.
             first["ctx"]["expected"] += ", package.module:function"
-    # A key under another program's name is one mistake, not a missing and an unknown key.
+    # If the user wrote another framework's name for a key, report only the unknown key, and do not
+    # also report the intended key as missing.
     suggested: set[KeyPath] = set()
     for path, entry in by_path.items():
         if entry["type"] == "extra_forbidden" and (match := suggest_config_key(path, root, tree)):
@@ -94,11 +95,13 @@ def format_validation_error(
     key_and_sections = [path[:length] for length in range(len(path), 0, -1)]
     set_by = [origins[prefix] for prefix in key_and_sections if prefix in origins]
     faulty_key = path
-    if error["type"] in ("union_tag_invalid", "own"):  # "own" is an unusable user-defined kind
+    # The error type "own" means that a user-defined `kind` is unusable.
+    if error["type"] in ("union_tag_invalid", "own"):
         faulty_key = (*path, "kind")
         if faulty_key in origins:
             set_by = [origins[faulty_key]]
-    elif error["type"] == "extra_forbidden":  # of an unknown section, only keys have an origin
+    elif error["type"] == "extra_forbidden":
+        # An unknown section has no entry in `origins`, so use the origins of its keys.
         set_by += [layer for key, layer in origins.items() if key[: len(path)] == path]
     origin = _format_key_source(set_by[0] if set_by else label, faulty_key)
     dotted = truncate_for_message(printed_spelling(".".join(map(str, path))))
@@ -210,7 +213,8 @@ def _unknown_key_hint(
 ) -> str:
     """Return the advice, such as "did you mean ...?", for an error about an unknown config key."""
     *section, name = path
-    if name in LAUNCHER_KEYS and root.__name__ == "Run":  # not in a site profile
+    # This hint applies only to a run configuration, not to a site profile.
+    if name in LAUNCHER_KEYS and root.__name__ == "Run":
         return ": the launcher says how many there are, as in mpirun -n 4; each rank takes one GPU"
     if "." in truncate_for_message(str(name)).strip("."):
         outer, _, inner = truncate_for_message(str(name)).partition(".")
@@ -278,10 +282,11 @@ def resolve_error_location(
     path: list[str | int] = []
     for position, part in enumerate(loc):
         if isinstance(node, str | int | float):
-            break  # what follows says how pydantic tried to read it
+            break  # The rest of `loc` names the types that pydantic tried for this value, not keys.
         is_section = position < len(loc) - 1  # the last part is the key itself
         path.append(part)
-        if isinstance(part, int):  # one of a list of tables, whose models are known
+        # An integer indexes a list of sections; `models` was already set from the list's field.
+        if isinstance(part, int):
             node = node[part] if isinstance(node, list) and part < len(node) else None
         else:
             node = node.get(part) if isinstance(node, Mapping) else None
@@ -308,7 +313,7 @@ def _model_discriminator(model: ModelType) -> str:
 
 def _iter_pydantic_models(annotation: Any) -> Iterator[ModelType]:
     """Yield the pydantic models that a type annotation contains, at any depth."""
-    # On Python 3.10, list[int] passes for a type too.
+    # On Python 3.10, `isinstance(list[int], type)` is True, so exclude generic aliases.
     is_class = isinstance(annotation, type) and get_origin(annotation) is None
     if is_class and issubclass(annotation, BaseModel):
         yield annotation

@@ -29,7 +29,7 @@ STARTING_POINTS = {
     "shakespeare-distilgpt2": "fine-tune a pretrained language model",
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
 }
-"""The examples that are listed by default, each with its purpose; the core comes first."""
+"""The purpose of each example that is listed by default, most important examples first."""
 UNLISTED_EXAMPLES = ("flagship", "full-leader", "full-qsparse", "gpt-flagship")
 """Examples of earlier releases that `full` has superseded. No table describes them."""
 
@@ -78,7 +78,7 @@ def render_example_config(name: str) -> str:
         hint = "`hpctrain config --example all` lists them"
         raise UsageError(f"there is no example {name}{suggestion} ({hint})")
     introduction, sections = _read_inherited_sections(path)
-    # The loader decides which keys of a base survive, as under a new `kind`.
+    # Ask the loader which inherited keys remain: changing a section's `kind` drops them.
     tree, _, _ = merge_config_layers(path)
     blocks = []
     for section in sections:
@@ -110,7 +110,8 @@ def _read_inherited_sections(path: Path) -> tuple[list[str], list[_TomlSection]]
     inherited = {section.name: section for section in sections}
     for section in file_sections:
         if earlier := inherited.get(section.name):
-            if "#" in section.heading:  # its own comment replaces the inherited one
+            # A comment on this file's heading replaces the inherited comment.
+            if "#" in section.heading:
                 earlier.heading = section.heading
             earlier.keys |= section.keys
         else:
@@ -132,9 +133,9 @@ def _split_toml_sections(lines: list[str]) -> Iterator[_TomlSection]:
         try:
             statement = parse_toml(text, "")
         except ConfigError:
-            continue  # a value of several lines
+            continue  # The value continues on the next line.
         if not statement:
-            continue  # a comment
+            continue  # Only comment lines are pending.
         if heading := re.match(r"(\[\[?)([\w.]+)\]", line):
             yield section
             brackets, name = heading.groups()

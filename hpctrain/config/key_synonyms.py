@@ -56,7 +56,10 @@ KEY_SYNONYMS = {
     "log_every_n_steps": "record.every_steps",
     "logging_steps": "record.every_steps",
 }
-"""Maps a foreign key, with or without its section, to hpctrain's key and an optional ": note"."""
+"""Maps another framework's key, with or without its section, to hpctrain's key.
+
+A note for the user may follow hpctrain's key, after ": ".
+"""
 LAUNCHER_KEYS = {
     "gpus", "devices", "num_gpus", "n_gpus", "nodes", "num_nodes", "ranks", "world_size",
     "num_processes", "nproc_per_node",
@@ -94,4 +97,7 @@ VALUE_SYNONYMS = {
     "adaptive": "diversity: That adapts the batch size to the gradient diversity",
     **dict.fromkeys(("local_sgd", "local-sgd", "localsgd"), "average: That is local SGD"),
 }
-"""Maps a foreign value to hpctrain's and an optional ": note", where spelling would mislead."""
+"""Maps another framework's value to hpctrain's, where matching by similar spelling would fail.
+
+A note for the user may follow hpctrain's value, after ": ".
+"""

@@ -121,7 +121,8 @@ def merge_config_layers(
         if _asks_full_for_replicas(base_file, changes):
             label += ", as the example full-leader because of exchange.scope"
             example = _read_packaged_example("full-leader")
-            if "micro_batch" not in base_file["batch"]:  # a copy from 0.7.0 lacks this key
+            # The example `full` of release 0.7.0 lacks this key.
+            if "micro_batch" not in base_file["batch"]:
                 del example["batch"]["micro_batch"]
             layers[0] = (label, example)
         layers.append(("--set", changes))
@@ -135,19 +136,21 @@ def merge_config_layers(
 
 
 def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
-    """Return True if --set divides the unchanged example `full` into replicas, without a rule.
+    """Return True if --set divides the unchanged example `full` into replicas without [[sync]].
 
-    Released manuals show such commands, which rely on the Leader SGD that the file had up to 0.6.0.
+    The manuals of earlier releases show such commands. They rely on the Leader SGD rule that the
+    example had up to release 0.6.0.
     """
     exchange = changes.get("exchange")
     scope = exchange.get("scope") if isinstance(exchange, dict) else None
-    has_replicas = scope not in (None, "world", "group")  # the old file had "group" itself
+    # "group" is excluded because it was already the scope of the old example.
+    has_replicas = scope not in (None, "world", "group")
     if not has_replicas or "sync" in changes:
         return False
     example = _read_packaged_example("full")
     if file == example:
         return True
-    del example["batch"]["micro_batch"]  # a copy from 0.7.0 lacks it
+    del example["batch"]["micro_batch"]  # The example of release 0.7.0 lacks this key.
     return file == example
 
 

@@ -1,4 +1,8 @@
-"""Lets a run of the example `full` of 0.3.0 to 0.6.0 keep its methods, which the file has lost."""
+"""Lets a run that began with the example `full` of 0.3.0 to 0.6.0 resume with its original methods.
+
+The methods are the gradient exchange, the [[sync]] rules and the batch size policy. The current
+example file selects different ones.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +20,12 @@ _PRESENT_METHODS = ("topk", "", "diversity")
 
 
 def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
-    """Return a warning if a later `full` is to resume a run of an earlier one, else "". Local.
+    """Return a warning if a newer example `full` would resume an older one's run, else "". Local.
 
     The caller then uses the folder's configuration. The examples are recognized by their
     methods, because users copy and rename the file, and `submit` does too.
     """
-    # A method that --set has chosen says nothing about the file.
+    # Compare only the methods that come from the file, not those that --set overrides.
     from_file = [n for n, key in enumerate(_KEYS) if requested.origins.get(key) != "--set"]
 
     def has(run: Run, expected: tuple[str, ...]) -> bool:
@@ -30,7 +34,8 @@ def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
 
     if len(from_file) < 2:  # a single method does not identify the example
         return ""
-    # Without the automatic groups, this is a user's file that has dropped Leader SGD on purpose.
+    # The current example sets topology.groups = "auto". A file without that setting is taken for a
+    # user's own, from which Leader SGD was removed on purpose.
     groups_are_set = requested.origins.get(("topology", "groups")) == "--set"
     may_be_present = groups_are_set or requested.run.topology.groups == "auto"
     if has(requested.run, _METHODS_OF_0_6):

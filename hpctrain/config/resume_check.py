@@ -65,13 +65,14 @@ def with_saved_defaults(run: Run, folder: Path) -> Run:
     kept = run.model_copy(
         update={"exchange": run.exchange.with_default_gives(saved.exchange.gives)}
     )
-    if kept.exchange.gives != run.exchange.gives:  # "update" rules out some other settings
+    # Validate again, because exchange.gives = "update" conflicts with some other settings.
+    if kept.exchange.gives != run.exchange.gives:
         validate_config(kept.model_dump(exclude_none=True), str(folder), {}, is_saved=True)
     return kept
 
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
-    """Adjust a configuration so that a run keeps its classes, its reading and its split. Local.
+    """Adjust a configuration so that a resumed run labels, reads and splits data as before. Local.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
@@ -90,7 +91,8 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
     if isinstance(run.data, ItemSource):
         updates = _find_saved_reading(run.data, saved)
     elif run.data.kind == "images":
-        # A run that has saved no such key is older than the key, and keeps the old behavior.
+        # If the saved configuration lacks one of these keys, the run began before the key existed,
+        # and keeps the old behavior.
         if saved.get("every_folder", saved.get("kind") == "images"):
             updates["every_folder"] = True
         if saved.get("kind") == "images" and not saved.get("exif_orientation"):
@@ -115,7 +117,8 @@ def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, An
         kept["decode"] = saved.get("decode", False)
         if saved.get("standardize") == data.standardize:
             kept |= {key: saved[key] for key in _STATISTICS if saved.get(key)}
-    # A file that `hpctrain config` has printed spells out the defaults, which are no request.
+    # Use a saved value only where the requested value equals the default. An explicit default is
+    # not treated as the user's choice, because `hpctrain config` prints all defaults.
     fields = type(data).model_fields
     return {key: value for key, value in kept.items() if getattr(data, key) == fields[key].default}
 
@@ -182,5 +185,5 @@ def _has_trained_long_enough(status: RunStatus, length: Train) -> bool:
     if length.samples is not None:
         return status.samples >= length.samples
     if length.budget is not None:
-        return False  # the run itself knows what it has used
+        return False  # Only the resumed run can tell how much of the budget is used.
     return status.epoch >= (length.epochs or 0.0)

@@ -23,7 +23,10 @@ from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
 IS_SAVED_CONFIG = "is_saved_config"
-"""Validation context key; True for a started run's settings, which skip the newer checks."""
+"""Key in pydantic's validation context, set to True when a run's saved settings are validated.
+
+Saved settings skip the checks that later releases added.
+"""
 _EVAL_METRICS = ("loss", "accuracy", "rmse")
 
 
@@ -114,7 +117,10 @@ class Run(Table):
 
     @model_validator(mode="after")
     def _default_to_adam_rule(self) -> Run:
-        """Let top-k hand its gradients to AdamW by default, as its rule for Adam requires."""
+        """Default `exchange.gives` to "gradient" for top-k with error feedback and AdamW.
+
+        The update rule that top-k chooses for Adam requires that the optimizer receives gradients.
+        """
         topk = self.exchange
         if not (isinstance(topk, Topk) and isinstance(self.optimiser, AdamW)):
             return self
@@ -189,7 +195,7 @@ class Run(Table):
         return self
 
     def depends_on_detected_hardware(self) -> bool:
-        """Return True if a scope in use means switches or NUMA domains, which only a job knows."""
+        """Return True if ranks are grouped by switch or NUMA domain, known only inside a job."""
         used = self.communication_group_names()
         if "group" in used and isinstance(self.topology.groups, str):
             used.add(self.topology.groups)
@@ -205,7 +211,7 @@ class Run(Table):
         return scopes_in_use([self.exchange, *self.sync])
 
     def _check_optimizer_metric(self) -> None:
-        """Reject settings that leave no second moments to measure the gradient noise by."""
+        """Reject settings under which batch.metric = "optimizer" cannot read second moments."""
         self.optimiser.check_keeps_second_moments()
         if self.exchange.gives == "update":
             raise ValueError(
@@ -235,7 +241,8 @@ class Run(Table):
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other metrics need a function in evaluate.metrics"
             )
-        # Top-k, which "auto" may choose too, routes its messages by the groups.
+        # Top-k routes its messages by `topology.groups`, and exchange.kind = "auto" may select
+        # top-k.
         if "group" in self.communication_group_names() or self.exchange.kind in ("topk", "auto"):
             scopes = [self.exchange.scope, *(rule.scope for rule in self.sync)]
             try:

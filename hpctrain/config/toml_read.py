@@ -46,7 +46,10 @@ _SYNTAX_FIXES = [
 """Common typos as (rule, pattern, replacement); applied cumulatively in this order."""
 _MAX_REPAIRED_LINE_LENGTH = 200
 _SEARCH_CHARACTERS = 50_000
-"""The search for a key's line gives up after parsing this much: it reparses for each candidate."""
+"""The number of parsed characters after which `find_key_line` gives up.
+
+The limit is needed because the text is parsed again for each candidate line.
+"""
 
 
 def explain_toml_syntax_error(text: str, error: str) -> str:

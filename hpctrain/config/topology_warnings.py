@@ -21,7 +21,9 @@ from hpctrain.transport.topology import Topology
 MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 _MAX_LEADER_REPLICAS = 4
-"""Beyond it, Leader SGD alone costs points of accuracy (docs/benchmarks/slow-networks.md)."""
+"""With more replicas than this, Leader SGD as the only [[sync]] rule loses several percentage
+points of accuracy (docs/benchmarks/slow-networks.md).
+"""
 _MAX_TINY_MICRO_BATCH = 4
 _ADVISED_MICRO_BATCH = 32
 _MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
@@ -67,7 +69,7 @@ def job_layout_warnings(
 
 
 def small_batch_warnings(run: Run, ranks: int) -> Iterator[str]:
-    """Yield a warning if the batch leaves ranks without samples, or with tiny passes. Local."""
+    """Yield a warning if ranks would get no samples, or only tiny micro-batches. Local."""
     if (batch := run.batch.largest) < ranks:
         yield (
             f"batch.batch_global = {batch} leaves {ranks - batch} of {ranks} ranks without a "
@@ -124,14 +126,14 @@ def sync_scaling_warnings(
     replica_of: Sequence[int],
     by_rule: Sequence[Sequence[int]],
 ) -> Iterator[str]:
-    """Yield a warning for rules that send too much, or learn too little, on so many nodes."""
+    """Yield warnings for [[sync]] rules that cost too much traffic or accuracy at this scale."""
     for rule, group_of in zip(rules, by_rule, strict=True):
         n_replicas = max(_count_group_members(replica_of, group_of))
         n_nodes = max(_count_group_members(topology.node_of, group_of))
         if warning := rule.traffic_warning(min(n_replicas, n_nodes)):
             yield warning
 
-    # Replicas that another rule joins share what they learn, and so count as one.
+    # Replicas that a rule other than Leader SGD synchronizes count as one replica.
     count = len(set(replica_of))
     for rule, group_of in zip(rules, by_rule, strict=True):
         if rule.kind != "leader":
@@ -159,7 +161,8 @@ def ineffective_exchange_warnings(
     one_per_node = topology.n_nodes == topology.size
     if max(_count_group_members(ranks, replica_of)) == 1:
         if exchange == Dense(scope="node"):
-            return  # it only makes each node a replica, and asks for no method
+            # This setting only makes each node a replica, so no requested method goes unused.
+            return
         method = "dense all-reduce" if exchange.kind == "dense" else f"{exchange.kind} exchange"
         remedy = f"{_MORE_RANKS}, or " if one_per_node else ""
         layout = f"one rank per {'node' if one_per_node else 'replica'}"

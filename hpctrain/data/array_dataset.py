@@ -72,7 +72,8 @@ def normalize_images(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[flo
 
     if inputs.dtype != torch.uint8:
         return inputs
-    # Subtract and multiply in two roundings, never fused: equal on every rank and batch size.
+    # Subtract and multiply as separate operations, never fused, so that rounding is identical on
+    # every rank and for every batch size.
     mean, scale = _channel_mean_and_scale(mean_C, std_C, inputs.dim(), inputs.device)
     return inputs.to(torch.float32).sub_(mean).mul_(scale)
 
@@ -106,7 +107,8 @@ def compute_channel_mean_std(images_NC: np.ndarray) -> tuple[list[float], list[f
         rows = images_NC[start : start + _CHUNK_ROWS].astype(np.float64)
         rows = rows.reshape(len(rows), channels, -1)
         sums_C += rows.sum(axis=(0, 2))
-        squares_C += np.einsum("ncp,ncp->c", rows, rows)  # not BLAS, whose threads would contend
+        # einsum avoids BLAS, whose threads would compete for the cores.
+        squares_C += np.einsum("ncp,ncp->c", rows, rows)
     count = images_NC.size / channels
     mean_C = sums_C / count
     std_C = np.sqrt(np.maximum(squares_C / count - mean_C**2, 0.0))

@@ -101,7 +101,7 @@ class Source(Table):
         return self
 
     def with_inspected_files(self, comm: Communicator) -> Source:
-        """Return this dataset config with what rank 0 has found out about its files. Collective.
+        """Return this dataset config with the result of rank 0's file inspection. Collective.
 
         The other ranks then need not list or open them all. This base version changes nothing.
         """
@@ -141,7 +141,8 @@ class Source(Table):
             environment: The environment of the run, for $HPCTRAIN_DATA.
         """
         if isinstance(self, Digits | Synthetic | CustomData):
-            return None  # without importing NumPy
+            # These sources name no files, so avoid the import below, which loads NumPy.
+            return None
         from hpctrain.data.required_files import describe_missing_data
 
         return describe_missing_data(self, environment)
@@ -200,7 +201,7 @@ class OnDisk(Source):
         return source
 
     def get_inspection(self, node: Communicator) -> dict[str, Any]:
-        """Return what `with_inspected_files` has found, and call it if nobody has.
+        """Return the result of the file inspection, running the inspection first if necessary.
 
         Collective over the node.
         """

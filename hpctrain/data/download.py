@@ -150,7 +150,8 @@ def _stream_and_verify_url(file: DownloadableFile, url: str) -> Generator[bytes,
                 yield block
     except (OSError, ValueError, http.client.HTTPException) as error:
         raise DataError(_format_download_error(url, error)) from None
-    # A short answer that has arrived in full is another file, which the checksum reports below.
+    # If the server sent all the bytes that it announced, a short response is a wrong file rather
+    # than a broken transfer. The checksum test below reports that case.
     if received < file.size_bytes and announced != str(received):
         raise DataError(
             f"{url}: the connection ended after {received:,} of {file.size_bytes:,} bytes. "

@@ -45,7 +45,8 @@ class _Fingerprint(NamedTuple):
     def differs_from(self, other: _Fingerprint) -> bool:
         if self.storage == other.storage:
             return self != other
-        # A folder has nothing in common with the archive from which it was unpacked.
+        # A folder's fingerprint cannot be compared with that of the archive from which it was
+        # unpacked, so that case counts as unchanged.
         return "folder" not in (self.storage, other.storage) and self.start != other.start
 
 
@@ -60,7 +61,8 @@ def fingerprint_data(source: config.Source, data: DataSets, comm: Communicator) 
     def read_all() -> dict[str, _Fingerprint]:
         found = {}
         for key, path in _find_files_if_present(source).items():
-            with suppress(OSError, DataError):  # reading a batch reports an unreadable file
+            # An unreadable file is skipped here, and reported when a batch is read from it.
+            with suppress(OSError, DataError):
                 samples = data.test if key == "test" else data.train
                 found[key] = _fingerprint_path(source, path, samples)
         return found
@@ -99,10 +101,12 @@ def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _F
     if not path.is_dir():
         return _fingerprint_file(path)
     if isinstance(samples, ImageFileDataset):
-        return _fingerprint_folder(samples.files)  # a second listing could take minutes
+        # Reuse the dataset's file list, because listing the folder again could take minutes.
+        return _fingerprint_folder(samples.files)
     if isinstance(source, config.CifarBinary):
         return _fingerprint_folder(sorted(map(str, path.glob("[!.]*_batch*.bin"))))
-    # The parts of a table, without markers such as _SUCCESS and checksums such as .part-0.crc.
+    # The folder holds a Parquet table. Hash its part files, but not markers such as _SUCCESS or
+    # checksums such as .part-0.crc.
     parts = []
     for parent, folders, names in os.walk(path):
         folders[:] = [name for name in folders if not name.startswith((".", "_"))]
@@ -123,7 +127,8 @@ def _fingerprint_file(path: Path) -> _Fingerprint:
         with DecompressingReader(path) as stream:
             start = stream.read(_START_BYTES)
         storage = detect_compression(path)
-    except DataError:  # token ids can begin with the magic bytes of a compression
+    except DataError:
+        # A plain file of token ids can begin with a compression format's magic bytes by chance.
         return _Fingerprint("", "", _hash_blocks(path, _BLOCKS_PER_FILE))
     if len(start) < _START_BYTES:
         return _Fingerprint(_hash(start), storage, "")

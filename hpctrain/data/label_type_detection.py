@@ -10,7 +10,7 @@ import numpy as np
 _CHUNK_ELEMENTS = 1 << 20
 _FIRST_PASS_ROWS = 1000
 _MAX_INSPECTED = 1 << 20
-"""Number of target values inspected for a wrong task; the first thousand usually decide."""
+"""The maximum number of target values that are inspected to detect a misconfigured task."""
 _MAX_CLASSES = 1000
 _MIN_IDS = 20
 _ID_NAME = re.compile(r"(^|[\W_])(?i:id|idx|key|no|nr)\.?$|^(?i:id)[\W_]|[a-z]I[dD]$")
@@ -89,13 +89,15 @@ def diagnose_regression_targets(values: Any) -> str:
     """
     width = max(1, np.asarray(_to_numpy_compatible(values[:1])).size)
     max_rows = max(1, _MAX_INSPECTED // width)
-    # A few rows clear most targets. More are read only if those look suspicious.
+    # The first rows usually show that the targets are normal. More rows are read only if the first
+    # ones look suspicious.
     for count in (min(_FIRST_PASS_ROWS, max_rows), max_rows):
         part = np.asarray(_to_numpy_compatible(values[:count]))
         if part.dtype.kind != "f":
             return ""
         constant = part.size > 1 and bool((part == part.flat[0]).all())
-        classes = to_class_indices(part) if part.ndim <= 2 else None  # fields can be large
+        # Targets with more axes, such as 2D grids, can be large and are not tested for classes.
+        classes = to_class_indices(part) if part.ndim <= 2 else None
         if not constant and (classes is None or classes.max(initial=0) >= _MAX_CLASSES):
             return ""
     if constant:
@@ -112,7 +114,8 @@ def looks_like_id(name: str, values_N: np.ndarray) -> bool:
     if len(distinct) < _MIN_IDS or (distinct % 1).any():
         return False
     is_unique = len(distinct) == len(values_N)
-    if name.lower().endswith("index"):  # also the name of many a measured quantity
+    # Many measured quantities are also called "index", so this name alone does not indicate an id.
+    if name.lower().endswith("index"):
         return is_unique
     has_few_gaps = distinct[-1] - distinct[0] < 1.25 * len(distinct)
     return bool(_ID_NAME.search(name) or (is_unique and has_few_gaps))

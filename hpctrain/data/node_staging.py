@@ -159,7 +159,7 @@ def _prepare_stage_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifes
     with manifest.open("a+") as file:
         file.seek(0)
         for line in file:
-            with suppress(ValueError):  # a truncated line
+            with suppress(ValueError):  # An interrupted job may have left a truncated line.
                 copied.add(json.loads(line))
         file.writelines(f"\n{json.dumps(name)}" for name in sorted(expected - copied))
     for parent, folders, names in existing:
@@ -176,7 +176,7 @@ def _prepare_stage_dir(copy: Path, listing: Mapping[str, Sequence[str]], manifes
             if path.is_symlink():
                 raise _unexpected_file_error(path)
         if os.path.relpath(parent, copy) not in listing:
-            with suppress(OSError):  # not empty
+            with suppress(OSError):  # A folder that is not empty stays.
                 os.rmdir(parent)
     for sub in listing:
         (copy / sub).mkdir(parents=True, exist_ok=True)
@@ -213,7 +213,7 @@ def _copy_atomically(source: Path, target: Path) -> None:
     """Copy a file through a temporary name and a rename, as another job may read the folder."""
     descriptor, partial = tempfile.mkstemp(dir=target.parent, prefix=_TMP_PREFIX)
     try:
-        with suppress(OSError):  # a disk without locks
+        with suppress(OSError):  # The file system may not support locks.
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         shutil.copy2(source, partial)
         if not _is_copy_up_to_date(source, Path(partial)):

@@ -160,7 +160,8 @@ def load_into_shared_memory(
     }
     try:
         metadata = run_on_local_rank_zero(node, lambda: plans[0].fill(arrays))
-    except Exception:  # raised on all ranks or on none, so closing is collective
+    except Exception:
+        # An error is raised on all ranks or on none, so all ranks reach the collective `close`.
         for window in windows:
             window.close()
         raise

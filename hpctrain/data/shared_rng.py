@@ -52,7 +52,8 @@ class TorchPythonNumpyRngs:
         """Return the states of the torch, Python and NumPy RNGs as tensors."""
         version, mt_state, gauss = self.python.getstate()
         assert version == _PYTHON_STATE_VERSION
-        # Python may hold a spare normal deviate. It is stored as [is there one, its value].
+        # Python may cache a Gaussian value for the next call. Store a flag that says whether it has
+        # one, followed by the value.
         python_gauss = [0.0 if gauss is None else 1.0, gauss or 0.0]
         legacy: Any = self.numpy.get_state(legacy=True)
         _, numpy_keys, *position_and_gauss = legacy
@@ -133,7 +134,7 @@ class RankSyncedRng(TorchPythonNumpyRngs):
         all_equal = [ranks * squares == total**2 for total, squares in pairs]
         same_state, same_length, same_prior = all_equal
         if not same_state:
-            # The sum of the checksums is a number that all ranks have.
+            # Reseed with the all-reduced sum of the checksums, which is equal on all ranks.
             self.seed(sums[0])
             self._checksum = sums[0] & _MASK
         self._last_shuffle = 0, 0
@@ -233,7 +234,7 @@ def _build_replacements() -> list[tuple[Any, Any]]:
         patches += [(func, _wrap_shuffle_function(func, library)) for func in shuffles]
         patches.append((seed, _wrap_seed_function(seed, library)))
     patches += [(kind.__iter__, _wrap_sampler_iter(kind.__iter__)) for kind in _SAMPLERS]
-    # A DataLoader worker has its own seeds.
+    # A forked DataLoader worker has its own seeds, so it must not use the rank-synced RNG.
     os.register_at_fork(after_in_child=_deactivate_synced_rng)
     return patches
 
@@ -256,7 +257,7 @@ def _redirect_to_synced_rng(
             return original(*args, **kwargs)
         return draw(shared, *args, **kwargs)
 
-    function.__qualname__ = function.__name__  # by which pickle finds it
+    function.__qualname__ = function.__name__  # pickle looks a function up by its `__qualname__`.
     return function
 
 
@@ -284,7 +285,8 @@ def _wrap_shuffle_function(original: Any, library: str) -> Any:
 
     def applies(*args: Any, **kwargs: Any) -> bool:
         k = kwargs.get("k", args[1] if len(args) > 1 else None)  # as in random.sample(items, k)
-        # A partial sample is a batch, which may differ between ranks.
+        # `random.sample` of only a part of the population draws a batch, which may differ between
+        # ranks.
         return k is None or k == len(_first_argument(args, kwargs))
 
     def draw(shared: RankSyncedRng, *args: Any, **kwargs: Any) -> Any:

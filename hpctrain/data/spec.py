@@ -46,7 +46,7 @@ class Spec:
     form: str = field(default="", compare=False)
     """Description, for error messages, of items that are not tensor pairs, with a remedy."""
     target_shape: tuple[int, ...] = field(default=(), compare=False)
-    """One sample's targets, if they come from arrays or a dataset function."""
+    """The shape of one sample's targets, if they come from arrays or a dataset function."""
     has_gaps: bool = False
     """True if NaN marks a missing regression target, which counts in neither loss nor rmse."""
     channels_last: tuple[str, ...] = ()
@@ -120,7 +120,7 @@ class DataSets:
     test: Samples
     spec: Spec
     truth: dict[str, np.ndarray] = field(default_factory=dict)
-    """Synthetic sets: the teacher's parameters. Empty for the others."""
+    """The parameters of the model that labeled a synthetic dataset; empty for other datasets."""
     windows: Sequence[Closable] = field(default_factory=list)
     """Shared-memory windows or data workers that back the samples and are closed with them."""
     processes: int = 0
@@ -136,7 +136,7 @@ class DataSets:
     input_columns: Sequence[str] = ()
     """The names of a table's input columns, in the order of the model's inputs."""
     matched_by_value: Sequence[str] = ()
-    """The columns of a table in which a cell such as 01 has counted as the listed category 1."""
+    """The table columns whose cells were matched to categories by numeric value, as 01 to 1."""
     warnings: Sequence[str] = ()
     """Messages, each with a remedy, on data that are probably not read as the user means them."""
     columns: str = ""

@@ -57,7 +57,8 @@ class AbortOnTimeoutTimer:
         if stream is None:
             yield
             return
-        # The extra second lets the timer go first if it can run.
+        # Wait one second longer than the Python timer, so that the timer fires first if its thread
+        # can run.
         faulthandler.dump_traceback_later(self._local_limit_s + 1, exit=True, file=stream)
         try:
             yield

@@ -66,7 +66,7 @@ def measure_gpu_speed(comm: Communicator) -> list[GpuSpeed]:
         if backend != "nccl":
             return []
     except BackendError:
-        return []  # another check reports it
+        return []  # Another doctor check reports the missing device or backend.
     model = torch.cuda.get_device_name(device)
     return benchmark_device(comm, device, "nccl", model, width=8192, n_bytes=64 << 20)
 
@@ -133,13 +133,14 @@ def benchmark_device(
                 group = dist.new_group(ranks)  # all ranks must call this, members or not
                 if comm.rank in ranks:
                     took_s = time_call(partial(dist.all_reduce, vector, group=group))
-                    # Bus bandwidth counts what each rank sends in an optimal all-reduce.
+                    # Bus bandwidth is based on the bytes that each rank sends in an optimal
+                    # all-reduce.
                     bytes_per_rank = 2 * (len(ranks) - 1) / len(ranks) * n_bytes
                     rates[scope] = bytes_per_rank / took_s / 1e9
                 comm.barrier()
     finally:
         dist.destroy_process_group()
-        del store  # rank 0 serves it for as long as this reference exists
+        del store  # Rank 0 serves the rendezvous store until this reference is dropped.
     host = topology.hosts[comm.rank]
     network = nccl_network.get_nccl_network_name()
     speed = GpuSpeed(comm.rank, host, model, tflops, step_ms, rates, network)

@@ -21,7 +21,8 @@ from hpctrain.doctor.system_info import ImportTestResult
 from hpctrain.errors import BackendError
 from hpctrain.transport.gpu_assignment import has_intel_gpu
 
-_TIMEOUT_S = 90.0  # for all imports together; it must expire before the default of `--limit`
+# The timeout for all imports together. It must be shorter than the default of `doctor --limit`.
+_TIMEOUT_S = 90.0
 _MAX_ERROR_CHARS = 300
 
 

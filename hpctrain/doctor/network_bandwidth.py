@@ -24,7 +24,8 @@ _BUDGET_S = 0.1
 _MAX_REPEATS = 50
 _SLOW_LATENCY_S = 2e-3
 _TCP_MB_S = 1250.0  # 10 Gbit/s
-_MIN_SHARE = 0.05  # an interface that sends less of the all-reduce's bytes has not carried it
+# A network interface counts as used only if it sent more than this share of an all-reduce's bytes.
+_MIN_SHARE = 0.05
 _SENT_BYTES_COLUMN = 8  # in /proc/net/dev, after the interface's name
 _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all nodes"}
 
@@ -69,7 +70,8 @@ def measure_allreduce_bandwidth(comm: Communicator) -> list[AllreduceTiming]:
     if comm.topology.n_nodes > 1 and node.rank == 0:
         local += _time_allreduces("cross", cross)
     comm.barrier()
-    if 1 < comm.topology.n_nodes < comm.size:  # else it would repeat one of the two above
+    # With one node, or one rank per node, "world" would repeat one of the measurements above.
+    if 1 < comm.topology.n_nodes < comm.size:
         local += _time_allreduces("world", comm)
     reported = [sample for sample in local if sample.scope == "node" and node.rank == 0]
     reported += [sample for sample in local if sample.scope == "cross" and cross.rank == 0]

@@ -21,7 +21,7 @@ from hpctrain.units import format_memory
 _MIN_SHM_BYTES = 65 << 20  # just above Docker's default of 64 MiB
 _MIN_TMP_BYTES = 256 << 20
 _MAX_SHOWN_NODES = 4
-_UNLIMITED = -1  # as a resource limit
+_UNLIMITED = -1  # `getrlimit` returns this value if there is no limit.
 _MIN_OPEN_FILES = 1024
 _OVERSUBSCRIPTION_HINT = (
     "start fewer ranks per node, set OMP_NUM_THREADS lower, or ask for more cores "

@@ -36,7 +36,7 @@ Result = TypeVar("Result")
 
 @dataclass(frozen=True)
 class MpiContext:
-    """What initializing MPI provides: the world communicator and details of the MPI library.
+    """The world communicator and the details of the MPI library, after MPI is initialized.
 
     It also holds the exception handler that aborts all ranks if one fails.
     """
@@ -125,7 +125,7 @@ def diagnose_all_ranks(
     if all(rank.gpus and rank.gpus.torch_count for rank in ranks):
         on_stage("benchmarking the GPUs")
         speeds = gpu_speed.measure_gpu_speed(comm)
-    if storage is None:  # on all ranks but rank 0
+    if storage is None:  # Only rank 0 has the storage results and builds the report.
         return None
     on_stage("the report")
     findings = [
@@ -166,7 +166,8 @@ def run_cluster_diagnostics(
         launched = launch.family != "none"
     else:
         launched = with_launcher
-    # A launch can initialize MPI only once, so it tries the order that a training would have.
+    # MPI can be initialized only once, so import torch and initialize MPI in the same order as
+    # training would.
     defers_torch = launched and is_mpi_first()
     deadline = AbortOnTimeoutTimer(launch.rank, limit_s)
     first = launch.local_rank == 0 or (launch.local_rank is None and launch.rank == 0)

@@ -104,7 +104,8 @@ def check_torch_importable(ranks: Sequence[Facts]) -> Iterator[Finding]:
 def check_required_packages(ranks: Sequence[Facts]) -> Iterator[Finding]:
     """Check that the packages that training needs are new enough, and import, on every node."""
     broken = [f"on {r.host}: {r.probe.trainer}" for r in ranks if r.probe and r.probe.trainer]
-    if not _format_import_errors(ranks, "torch"):  # which has a finding of its own
+    # A broken torch also breaks the trainer's import, but `check_torch_importable` reports that.
+    if not _format_import_errors(ranks, "torch"):
         broken += _format_import_errors(ranks, "trainer")
     for text in broken[:_MAX_SHOWN_ERRORS]:
         yield Finding("packages", "fault", text, "repair the Python environment of that node")

@@ -37,7 +37,7 @@ class ModelKeys(Table):
         """
 
     def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the module of a run that has begun, perhaps under an earlier release. Local."""
+        """Create the module for an existing run, which an earlier release may have begun. Local."""
         return self.build(spec)
 
     @abstractmethod
@@ -91,7 +91,7 @@ class ModelTable(ModelKeys):
         )
 
     def _hint(self, spec: Spec) -> str:
-        """Return what this model adds to the message of `require_fit`."""
+        """Return model-specific advice to append to the error message of `require_fit`."""
         return ""
 
 
@@ -313,7 +313,8 @@ class CustomModel(ModelKeys):
     def check_data_config(self, data: Source) -> None:
         """Check that text for a pretrained model is tokenized by a named tokenizer. Local.
 
-        This spares a download. Other kinds are checked once their module is built.
+        Failing here avoids downloading the model. A model that a user's function builds is checked
+        after it is built.
         """
         if self.uses_from_pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
@@ -332,7 +333,7 @@ class CustomModel(ModelKeys):
         return make_custom_model(self, spec)
 
     def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the model without the checks and the modes that only new runs get. Local."""
+        """Create the model of an existing run, without new runs' checks and mode changes. Local."""
         from hpctrain.models.custom_model import make_custom_model
 
         return make_custom_model(self, spec, is_new_run=False)

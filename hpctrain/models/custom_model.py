@@ -30,8 +30,9 @@ _SETTING_TYPES = (bool, int, float, str, list, tuple)
 def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> nn.Module:
     """Create a model by calling the user's own function, and validate the result. Local.
 
-    The function receives `spec`, the description of the dataset's shapes and task. A run that has
-    begun gets the checks and modes of release 0.6.0, whose checkpoints do not record the modes.
+    The function receives `spec`, the description of the dataset's shapes and task. If `is_new_run`
+    is False, the model is checked and its train/eval modes are set as in release 0.6.0, whose
+    checkpoints do not record those modes.
 
     Raises:
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not
@@ -40,7 +41,9 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     if config.uses_from_pretrained:
         module = load_pretrained_model(config)
     else:
-        with record_eval_calls():  # the import may build a part of the model too
+        # Record `eval()` calls during the import too, since importing may build a part of the
+        # model.
+        with record_eval_calls():
             target = import_user_object(f'model.kind = "{config.kind}"', config.kind)
             positional = [spec] if _takes_spec(target, config.args) else []
             build = import_user_function("model", config.kind, *positional, **config.args)
@@ -66,10 +69,10 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
 
 
 def _takes_spec(build: Any, args: dict[str, Any]) -> bool:
-    """Return True unless the first parameter of a function or class cannot be meant for `spec`."""
+    """Return True if a function or class may expect `spec` as its first argument."""
     try:
         first = next(iter(inspect.signature(build).parameters.values()), None)
-    except (TypeError, ValueError):  # it is not callable, or is written in C
+    except (TypeError, ValueError):  # `build` is not callable, or is written in C.
         return True
     if first is None or first.kind in (first.KEYWORD_ONLY, first.VAR_KEYWORD):
         return False

@@ -14,10 +14,12 @@ from typing import Any
 
 from torch import nn
 
-_COUNT = "_hpctrain_eval_calls"  # an attribute of the module, so that a deep copy has it too
+# The call count is stored in this attribute of each module, so that deep copies keep it.
+_COUNT = "_hpctrain_eval_calls"
 _LIBRARIES = ("transformers", "peft", "sentence_transformers", "torchinfo", "hpctrain")
 
-# Ranks that are threads build their models at the same time, and share one replacement.
+# Ranks that run as threads build their models concurrently, and share one patch of
+# `nn.Module.train`.
 _lock = threading.Lock()
 _n_recorders = 0
 _original_train = nn.Module.train
@@ -43,7 +45,7 @@ def record_eval_calls() -> Iterator[None]:
 
 
 def count_eval_calls(module: nn.Module) -> int:
-    """Return how many recorded calls have reached a module since its last `train()`. Local."""
+    """Return the number of user `eval()` calls on a module since its last `train()`. Local."""
     return int(vars(module).get(_COUNT, 0))
 
 
@@ -56,7 +58,11 @@ def _train_and_count(self: nn.Module, mode: bool = True) -> nn.Module:
 
 
 def _is_users_call(frame: FrameType | None) -> bool:
-    """Find the code that asked for eval mode, above the methods that only pass the call on."""
+    """Return True if user code, rather than a library, requested eval mode.
+
+    The search up the stack skips torch, and the `train` and `eval` methods that only forward the
+    call.
+    """
     while frame is not None:
         code = frame.f_code
         package = frame.f_globals.get("__name__", "").partition(".")[0]

@@ -41,8 +41,9 @@ def set_class_names(module: Any, classes: Sequence[str]) -> str:
     """
     if not classes or not is_hf_model(module):
         return ""
-    # The number of names sizes the head when it is loaded. With a custom loss, or with one output
-    # for two classes, the head need not have an output for each class.
+    # When the model is loaded again, the length of `id2label` sets the size of its head. With a
+    # custom loss, or one output for two classes, the head may not have one output per class; then
+    # leave `id2label` unchanged.
     config = module.config
     may_differ = hasattr(module, "per_sample_loss") or config.num_labels == 1
     if config.num_labels != len(classes) and may_differ:
@@ -56,7 +57,8 @@ def set_class_names(module: Any, classes: Sequence[str]) -> str:
         first = renamed[0]
         warning = f"output {first} learns the class {names[first]!r}, but id2label calls it "
         warning += f"{own[first]!r}. "
-        # Nothing tells a user's names from a pretrained head's, but another order is surely wrong.
+        # Names set by the user cannot be distinguished from a pretrained head's, so keep them.
+        # Replace them only if one of the data's class names is at the wrong index.
         if not any(own[index] in names.values() for index in renamed):
             return warning + "The export keeps that name; to change it, give the model an id2label"
         warning += "The export gets the data's names, in the data's order"

@@ -68,7 +68,8 @@ def per_sample_loss(
         args = custom_loss_args(inputs, targets)
         loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
         custom_counts = getattr(module, "counts", None)
-        if custom_counts is not None:  # a mean over nothing is NaN
+        # A sample without valid targets may have a NaN loss (an empty mean), so set its loss to 0.
+        if custom_counts is not None:
             valid_B = torch.as_tensor(custom_counts(*args), device=loss_B.device) > 0
             loss_B = loss_B.where(valid_B, 0)
         return loss_B, correct_B
@@ -81,7 +82,7 @@ def per_sample_loss(
     outputs = module(inputs)
     if hasattr(outputs, "logits"):  # a Hugging Face model
         outputs = outputs.logits
-        if spec.task == "language":  # its vocabulary may be padded beyond the tokenizer's
+        if spec.task == "language":  # The model's vocabulary may be padded beyond the tokenizer's.
             spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
     if targets.is_complex() or (isinstance(outputs, Tensor) and outputs.is_complex()):
         raise ConfigError(
@@ -315,7 +316,8 @@ def _use_low_memory_loss(outputs: Tensor) -> bool:
     CPUs keep torch's cross-entropy, so that their results match those of earlier runs.
     """
     eager_on_gpu = outputs.is_cuda and not torch.compiler.is_compiling()
-    # torch.func does not support it. That check comes last, because torch 2.4 cannot trace it.
+    # torch.func does not support `LowMemoryCrossEntropy`. Test for torch.func last, because torch
+    # 2.4 cannot trace that test.
     return eager_on_gpu and not torch_compat.in_torch_func_transform()
 
 
@@ -361,11 +363,12 @@ def _gather_last_dim(values: Tensor, indices: Tensor) -> Tensor:
 def _check_axis_order(outputs: tuple[int, ...], targets: tuple[int, ...]) -> None:
     """Raise ConfigError if flattening samples of these shapes would pair the wrong elements.
 
-    That is safe only if one shape merges neighboring axes of the other, as (2, 48) does (2, 6, 8).
-    Shapes that show no moved axis get a warning, since both may divide one sequence into pieces.
+    Flattening is safe only if one shape merges neighboring axes of the other, as (2, 48) does for
+    (2, 6, 8). If the shapes differ otherwise but no axis is evidently moved, only a warning is
+    printed, since both may be reshapes of one sequence.
     """
     if outputs == targets or math.prod(outputs) != math.prod(targets):
-        return  # another size gets its own error
+        return  # `_check_output_shape` reports a different number of elements.
     # Merging axes only drops running products: (2, 6, 8) has 2, 12, 96, and (2, 48) has 2, 96.
     output_cuts = set(accumulate(outputs, operator.mul, initial=1))
     target_cuts = set(accumulate(targets, operator.mul, initial=1))
@@ -395,7 +398,11 @@ def _warn_once_of_shapes(outputs: tuple[int, ...], targets: tuple[int, ...]) -> 
 def _check_output_shape(
     outputs: Tensor, expected: tuple[int, ...], module: nn.Module | None = None
 ) -> None:
-    """Raise ConfigError for another shape. Pass `module` if its head gives one row per sample."""
+    """Raise ConfigError unless the outputs have the expected shape.
+
+    Pass `module` if the outputs should be (B, n_outputs). For a Hugging Face model, the message
+    then explains how to replace the head.
+    """
     if outputs.shape == expected:
         return
     remedy = "Correct the model, or give it a method per_sample_loss(inputs, targets)."

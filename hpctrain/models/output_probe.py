@@ -1,6 +1,7 @@
 """Records a model's outputs for a made-up input, so that a rebuilt model can be compared with it.
 
-Weights alone do not make a model: it may keep random features or statistics in plain attributes.
+Equal weights do not guarantee equal outputs, because a model may keep random features or statistics
+in plain attributes.
 """
 
 from __future__ import annotations
@@ -25,14 +26,16 @@ from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
 _log = logging.getLogger(__name__)
 
 _SAMPLES = 2
-"""Batch normalization without running statistics needs two."""
+"""The probe's batch size. Batch normalization without running statistics needs two samples."""
 _SHORT_CONTEXT = 16
-"""A long context would take minutes on the CPU that loads a large language model."""
+"""The sequence length of the probe. A full context could take minutes on a CPU."""
 _MAX_VALUES = 128
-"""The values that are kept of each output tensor."""
+"""The maximum number of values that are recorded from each output tensor."""
 _CPU_TOLERANCE = 5e-3
 _GPU_TOLERANCE = 3e-2
-"""By the device that recorded. A GPU may multiply in TF32, which has three decimal digits."""
+"""The tolerance depends on the device that recorded the outputs, because a GPU may multiply in
+TF32, which has only three decimal digits.
+"""
 _NEGLIGIBLE = 1e-4
 """Outputs below this size may be the rounding error of larger terms that cancel."""
 
@@ -45,12 +48,12 @@ class OutputProbe:
     input_dtype: str
     outputs: list[float]
     tolerance: float
-    """The largest `measure_deviation` that the rounding of another device explains."""
+    """The largest result of `measure_deviation` that is attributed to rounding differences."""
 
     def measure_deviation(self, module: nn.Module) -> float:
         """Return the relative distance of a module's outputs from the recorded ones. Local.
 
-        The module is in eval mode. Its own exceptions pass through.
+        The module must be in eval mode. Exceptions from its forward pass are not caught.
         """
         with _preserve_module(module):
             outputs = _compute_outputs(module, self.input_shape, self.input_dtype)
@@ -73,14 +76,14 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
     index_check = nullcontext() if _is_on_cpu(module) else _IndexCheck()
     for shape in shapes:
         try:
-            # Compiled layers would be compiled again for this shape.
+            # Run eagerly, because compiled layers would be recompiled for the probe's shape.
             with _preserve_module(module), force_eager_mode(), index_check:
                 first = _compute_outputs(module, shape, spec.input_dtype)
                 second = _compute_outputs(module, shape, spec.input_dtype)
         except Exception as error:  # a user's model need not accept a made-up input
             _log.info("the model takes no probe input of shape %s: %r", shape, error)
             continue
-        # Not bitwise, because some GPU kernels add in a varying order.
+        # Compare the two outputs with a tolerance, because some GPU kernels add in a varying order.
         if len(first) and np.isfinite(first).all() and _is_repeated(first, second):
             outputs = [float(f"{value:.6g}") for value in first]
             return OutputProbe(shape, spec.input_dtype, outputs, tolerance)
@@ -90,8 +93,8 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
 class _IndexCheck(TorchFunctionMode):
     """Tries each operation that takes an integer tensor on CPU copies first.
 
-    There an invalid index is an exception, whereas it makes a GPU unusable for the rest of the run.
-    The whole model could take minutes on the CPU.
+    An invalid index raises an exception on the CPU, but makes a GPU unusable for the rest of the
+    run. Only these operations are tried, because the whole model could take minutes on the CPU.
     """
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -119,7 +122,8 @@ def _is_repeated(first: np.ndarray, second: np.ndarray) -> bool:
 
 def _compute_outputs(module: nn.Module, shape: tuple[int, ...], dtype: str) -> np.ndarray:
     """Return evenly spaced values (N,) of each tensor that the module gives for the probe input."""
-    # NumPy guarantees the stream of this generator. Numbers from 0 to 1 suit most models.
+    # `RandomState` gives the same numbers in all NumPy versions. Inputs from 0 to 1 suit most
+    # models.
     values = np.random.RandomState(0).random_sample((_SAMPLES, *shape))  # noqa: NPY002
     values = values.round() if dtype == "int64" else values
     inputs = torch.from_numpy(values.astype(dtype)).to(_find_device(module))
@@ -165,10 +169,11 @@ def preserve_generators() -> Iterator[None]:
 @contextmanager
 def _preserve_module(module: nn.Module) -> Iterator[None]:
     """Restore the generators, and a module's attributes and buffers, after the block."""
-    # A cache is often a buffer and an attribute with its length, which must stay consistent.
+    # Restore attributes together with buffers: a model often keeps a cache in a buffer and the
+    # cache's length in an attribute.
     tables = [vars(part) for part in module.modules()]
     tables += [torch_compat.buffer_dict(part) for part in module.modules()]
-    # One level deeper, for a model that counts its calls in a dictionary.
+    # Also restore the contents of dict attributes, in which a model may count its calls.
     tables += [v for part in module.modules() for v in vars(part).values() if type(v) is dict]
     entries = [dict(table) for table in tables]
     buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
@@ -181,6 +186,6 @@ def _preserve_module(module: nn.Module) -> Iterator[None]:
                 del table[key]
             table.update(saved)
         for buffer, values in buffers:
-            # An expanded buffer cannot be written, so only changed ones are.
+            # Write back only changed buffers, because a buffer made by `expand` cannot be written.
             if buffer.layout == torch.strided and not torch.equal(buffer, values):
                 buffer.detach().copy_(values)

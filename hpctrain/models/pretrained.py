@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
 
 _MAX_BYTE_VOCABULARY = 512
-"""The most embeddings that a model of bytes has, with its special tokens and padding."""
+"""The largest vocabulary of a byte-level model, including special tokens and padding."""
 
 
 def load_pretrained_model(config: CustomModel) -> Any:
@@ -47,17 +47,17 @@ def switch_off_kv_cache(module: Any) -> None:
     """Run a Hugging Face model without its key-value cache, unless a call asks for it. Local."""
     if not is_hf_model(module) or hasattr(module, "per_sample_loss"):
         return
-    # A user's subclass may take nothing but the inputs.
+    # The `forward` of a user's subclass may not accept `use_cache`.
     arguments = inspect.signature(unwrap_peft(module).forward).parameters
     if getattr(module.config, "use_cache", False) and arguments.keys() & {"use_cache", "kwargs"}:
         module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
 
 
 def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> None:
-    """Check that no pretrained model in a module takes bytes or characters for its tokens. Local.
+    """Check that no pretrained word or subword model is fed byte or character tokens. Local.
 
     Raises:
-        ConfigError: One surely does, and its vocabulary is one of words or subwords.
+        ConfigError: Such a model receives the byte or character tokens unchanged.
     """
     if not isinstance(data, Text) or data.tokenizer or data.has_token_ids:
         return
@@ -65,7 +65,8 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
         n_embeddings = _count_embeddings(model)
         if n_embeddings == spec.n_outputs:
             continue
-        # A model of bytes or characters has some spare embeddings, but not many times as many.
+        # A byte- or character-level model may have somewhat more embeddings than the data have
+        # tokens, but not many times more.
         is_similar = spec.n_outputs < n_embeddings <= max(_MAX_BYTE_VOCABULARY, 2 * spec.n_outputs)
         if is_similar and not _has_subword_tokenizer(model):
             _warn(
@@ -80,7 +81,8 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
 def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> None:
     """Check the pretrained language models in a module against the data. Local.
 
-    `is_loaded` says that `from_pretrained` returned the module, whatever marks its weights have.
+    `is_loaded` is True if `from_pretrained` returned the module. The module then counts as
+    pretrained even if transformers has not marked its weights as loaded.
 
     Raises:
         ConfigError: the data have more tokens or longer windows than a model takes, or a loaded
@@ -124,7 +126,9 @@ def _has_subword_tokenizer(model: Any) -> bool:
     try:
         tokenizer = load(model.name_or_path, local_files_only=True, trust_remote_code=False)
         ordinary = tokenizer.get_vocab().keys() - tokenizer.get_added_vocab().keys()
-    except Exception:  # a model of bytes needs no tokenizer, and each class fails in its own way
+    except Exception:
+        # A byte-level model may have no tokenizer, and each tokenizer class raises its own error
+        # type.
         return False
     # Single bytes and special tokens have names such as <0x0A> and [PAD].
     return any(len(token) > 1 and token[0] not in "<[" for token in ordinary)
@@ -132,8 +136,8 @@ def _has_subword_tokenizer(model: Any) -> bool:
 
 def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
     """Return the Hugging Face models in a module that read tokens and have loaded weights."""
-    # transformers marks the parameters that it loads. `name_or_path` does not tell, because a
-    # model that is built from a downloaded config has one too.
+    # transformers sets `_is_hf_initialized` on the parameters that it loads. `name_or_path` is no
+    # evidence of loaded weights, because a model built from a downloaded config also has it.
     return [
         model
         for model in map(unwrap_peft, find_hf_models(module))
@@ -146,7 +150,7 @@ def _find_pretrained_text_models(module: nn.Module) -> list[Any]:
 def _has_known_embeddings(model: Any) -> bool:
     try:
         return hasattr(model.get_input_embeddings(), "weight")
-    except NotImplementedError:  # a user's own architecture need not name them
+    except NotImplementedError:  # A user's architecture need not implement `get_input_embeddings`.
         return False
 
 
@@ -155,7 +159,7 @@ def _count_embeddings(model: Any) -> int:
 
 
 def _report_mismatch(module: nn.Module, model: Any, problem: str) -> None:
-    """Refuse a model that gets the module's inputs as they are, and warn of any other."""
+    """Raise ConfigError if `model` receives the inputs of `module` unchanged, or else warn."""
     # A user's own code may embed the tokens itself, or cut a window into chunks.
     first = module[0] if type(module) is nn.Sequential else module
     if model is unwrap_peft(first) and not hasattr(module, "per_sample_loss"):
@@ -174,7 +178,11 @@ def _check_vocabulary(module: nn.Module, model: Any, spec: Spec) -> None:
 
 
 def _check_window(module: nn.Module, model: Any, spec: Spec) -> None:
-    """Refuse a window beyond a table of positions, and warn of one beyond the trained length."""
+    """Check the data's sequence length against the model's `max_position_embeddings`.
+
+    Longer sequences are a mismatch if the model has a fixed table of position embeddings, and
+    otherwise cause at most a warning.
+    """
     longest = getattr(model.config, "max_position_embeddings", None)
     if not (longest and spec.input_shape and 0 < longest < spec.input_shape[0]):
         return
@@ -186,7 +194,7 @@ def _check_window(module: nn.Module, model: Any, spec: Spec) -> None:
     if has_library_forward and _has_position_table(model, longest):
         problem = f"a window has {window:,} tokens and the model takes at most {longest:,}"
         _report_mismatch(module, model, f"{problem}; {remedy}")
-    elif rope.get("rope_type") != "dynamic":  # that scaling adapts to any window
+    elif rope.get("rope_type") != "dynamic":  # Dynamic RoPE scaling adapts to any sequence length.
         _warn(
             f"a window has {window:,} tokens, and the model's max_position_embeddings is "
             f"{longest:,}. Unless you mean to extend its context, {remedy}"
@@ -196,7 +204,8 @@ def _check_window(module: nn.Module, model: Any, spec: Spec) -> None:
 def _has_position_table(model: nn.Module, longest: int) -> bool:
     """Return True if a model looks its positions up in a table that ends at `longest`."""
     for name, table in (*model.named_parameters(), *model.named_buffers()):
-        # OPT's learned table has two spare rows. So has XGLM's buffer, but that grows as needed.
+        # OPT's learned table has two extra rows. XGLM's buffer also has two, but grows as needed,
+        # so the extra rows are accepted only for parameters.
         lengths = (longest, longest + 2) if isinstance(table, nn.Parameter) else (longest,)
         if re.search("wpe|position|pos_", name) and table.ndim == 2 and len(table) in lengths:
             return True
@@ -206,8 +215,10 @@ def _has_position_table(model: nn.Module, longest: int) -> bool:
 def _describe_missing_causality(model: Any, spec: Spec) -> str:
     """Return the error text if a model cannot predict the data's next tokens, or else ""."""
     n_embeddings = _count_embeddings(model)
-    # Data for a masked model, or with a label for each token, may be read in both directions.
-    targets_are_tokens = 2 * spec.n_outputs > n_embeddings  # labels have far fewer classes
+    # Masked language modeling and token classification allow bidirectional attention, so causality
+    # is required only if the targets look like next tokens.
+    # Token classification has far fewer classes than the vocabulary has tokens.
+    targets_are_tokens = 2 * spec.n_outputs > n_embeddings
     next_token = spec.ignore_index is None and targets_are_tokens
     if not next_token or _may_be_causal_language_model(model, n_embeddings):
         return ""
@@ -231,7 +242,8 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     token = n_embeddings // 2
     inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
     if model.dtype != torch.float64:
-        model.float()  # as training will; half precision is too coarse for this test
+        # Half precision is too coarse for this test, and training converts the model anyway.
+        model.float()
     modes = {part: part.training for part in model.modules()}
     try:
         with torch.no_grad():

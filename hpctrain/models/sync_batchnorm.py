@@ -123,7 +123,9 @@ class _SyncBatchNorm(torch_compat.BatchNormBase):
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         """Copy and pickle the layer as an instance of its original class. Local."""
-        reduced: Any = super().__reduce_ex__(1)  # later protocols would need the dynamic class
+        # Use pickle protocol 1, because later protocols would refer to the dynamically created
+        # subclass.
+        reduced: Any = super().__reduce_ex__(1)
         make, (dynamic_class, *args), *state = reduced
         _, original_class = dynamic_class.__bases__
         return make, (original_class, *args), *state

@@ -1,6 +1,7 @@
-"""Decides which layers of a Hugging Face model are in training mode, and keeps that over a resume.
+"""Chooses the train/eval mode of each layer of a Hugging Face model, and restores it on resume.
 
-`from_pretrained` returns a model in eval mode, so that mode does not tell what the user wants.
+`from_pretrained` returns a model in eval mode, so a layer's mode alone does not show whether the
+user wants that layer to stay in eval mode.
 """
 
 from __future__ import annotations
@@ -27,7 +28,8 @@ def switch_hf_models_to_training(module: nn.Module) -> None:
     Frozen batch normalization stays in eval mode. Frozen models stay as they are, and so do
     models on which the user has called `train()`, and parts on which the user has called `eval()`.
     """
-    # As in `FlatModel`, a root in eval mode means that no modes were chosen.
+    # As in `FlatModel`, if the top-level module is in eval mode, assume that the user has not
+    # chosen per-layer modes.
     is_root_in_eval = not module.training
     if is_root_in_eval and count_eval_calls(module) and detect_launcher_from_env().rank == 0:
         warn_user(
@@ -49,7 +51,10 @@ def switch_hf_models_to_training(module: nn.Module) -> None:
 
 
 def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
-    """Return the modes as counters for a checkpoint; none without a Hugging Face model. Local."""
+    """Return checkpoint counters that list the submodules in eval mode. Local.
+
+    The result is empty unless the module contains a Hugging Face model.
+    """
     if not find_hf_models(flat.module):
         return {}
     names = [name for name, part in flat.module.named_modules() if part in flat.eval_modules]
@@ -57,7 +62,10 @@ def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
 
 
 def restore_modes(module: nn.Module, counters: Mapping[str, Counter]) -> None:
-    """Set the modes of `modes_state_dict`, which checkpoints up to release 0.6.0 lack. Local."""
+    """Restore the train/eval modes that `modes_state_dict` saved. Local.
+
+    Checkpoints up to release 0.6.0 hold no modes, and leave the module unchanged.
+    """
     if _EVAL_MODULES in counters:
         names = set(json.loads(str(counters[_EVAL_MODULES])))
         for name, part in module.named_modules():
@@ -76,15 +84,18 @@ def describe_modes(module: nn.Module) -> str:
 
 def _find_chosen_eval_parts(root: nn.Module) -> list[nn.Module]:
     """Return the submodules that are in eval mode because the user has asked for it."""
-    # A call on the root reaches every part, and chooses none.
+    # `root.eval()` is counted on every submodule, so the user has chosen only the submodules with
+    # more calls than the root.
     chosen = [part for part in root.modules() if count_eval_calls(part) > count_eval_calls(root)]
-    # An adapter that was added after the call has the mode of its layer.
+    # Include their descendants in eval mode: an adapter added after the `eval()` call has its
+    # layer's mode, but no recorded call.
     return [inner for part in chosen for inner in part.modules() if not inner.training]
 
 
 def _is_wholly_in_eval(module: nn.Module) -> bool:
     """Return True if nothing shows that `train()` was called on a part of a loaded model."""
-    # Adapters and a new head are in training mode only because they were made later.
+    # Ignore adapters and a new head, which are in training mode only because they were created
+    # after the model was loaded.
     package = package_of(module)
     if package == "peft":
         return True
@@ -97,7 +108,8 @@ def _is_wholly_in_eval(module: nn.Module) -> bool:
 
 def _is_new_part(child: nn.Module, parent: nn.Module) -> bool:
     """Return True for a part that was added to a loaded model, and still has its default mode."""
-    mark = "_is_hf_initialized"  # transformers sets it on the modules that it has built
+    # transformers sets this attribute on the modules that it has built.
+    mark = "_is_hf_initialized"
     is_fresh = all(part.training and not hasattr(part, mark) for part in child.modules())
     return is_fresh and hasattr(parent, mark)
 
@@ -109,7 +121,8 @@ def _is_frozen(module: nn.Module) -> bool:
 
 
 def _is_dropout(module: nn.Module) -> bool:
-    return "Dropout" in type(module).__name__  # torch's classes have no public base
+    # Match by name, because torch's dropout classes have no public base class.
+    return "Dropout" in type(module).__name__
 
 
 def _is_normalization(module: nn.Module) -> bool:

@@ -53,7 +53,8 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         for name in matched:
             state[name].copy_(saved[name])
     text = f"the model starts from {path}: {len(matched)} of {len(state)} tensors"
-    filled = {state[name].data_ptr() for name in matched}  # a tied tensor needs one of its names
+    # Compare by address, because a tied tensor is loaded if the file has any one of its names.
+    filled = {state[name].data_ptr() for name in matched}
     if missing := [n for n in entries if n not in state or state[n].data_ptr() not in filled]:
         text += f"; new: {_format_tensor_names(missing)}"
     if surplus := [name for name in saved if name not in matched]:

@@ -1,4 +1,7 @@
-"""Turns the arrays of one key into samples: it stacks channels, fills gaps and standardizes."""
+"""Turns input or target arrays into samples: stacks channels, fills gaps and standardizes.
+
+A gap is a missing value, which a file declares by an attribute such as `_FillValue`.
+"""
 
 from __future__ import annotations
 
@@ -12,20 +15,22 @@ from hpctrain.data.arrays.stored_array import float_dtype
 from hpctrain.errors import DataError
 
 _MAX_CHANNELS = 4096
-"""A longer first axis counts as the points of one channel, as on an unstructured grid."""
+"""The maximum number of channels. A sample with a longer first axis is treated as one channel with
+that many points, as on an unstructured grid.
+"""
 
 
 @dataclass
 class Preprocessing:
-    """What is done to the inputs, or to the targets, after they are decoded."""
+    """The preprocessing steps for the decoded inputs, or for the decoded targets."""
 
     channels_last: bool = False
     fill: list[float] = field(default_factory=list)
-    """The value of a gap in each channel. Without it, gaps stay NaN."""
+    """The value that replaces gaps, for each channel. If the list is empty, gaps stay NaN."""
     mean: list[float] = field(default_factory=list)
     std: list[float] = field(default_factory=list)
     gap_label: int | None = None
-    """If set, the values are labels, and gaps become this one."""
+    """If set, the array holds class labels, and gaps are replaced by this label."""
     keeps_integers: bool = False
     """Round the filled gaps, so that the values stay integers."""
 
@@ -47,7 +52,8 @@ class ChannelArray:
         self.declares_gaps = any(variable.declares_gaps for variable in variables)
         self._is_list = isinstance(names, list)
         axes = [len(variable.shape) for variable in variables]
-        # An array with more axes than a field has channels of its own, such as pressure levels.
+        # `_field_axes` is the number of grid axes. An array with more axes also has a channel axis,
+        # such as pressure levels.
         self._field_axes = max(axes) - 1 if steps.channels_last else min(axes)
         try:
             # Stacking zero rows gives the shape and the type without reading anything.
@@ -75,7 +81,7 @@ class ChannelArray:
         return self._stack(parts)
 
     def read(self, rows: np.ndarray) -> np.ndarray:
-        """Return any rows as the model takes them."""
+        """Return the preprocessed values of `rows`, which may be unordered or repeated."""
         is_ascending = (rows[1:] > rows[:-1]).all()
         if not is_ascending:
             ordered, inverse = np.unique(rows, return_inverse=True)

@@ -54,7 +54,7 @@ class OnDiskArrayDataset:
 
     @property
     def targets(self) -> _Targets:
-        """The targets of all pairs, under the name that torchvision's datasets have for them."""
+        """The targets of all pairs. The attribute is named as in torchvision's datasets."""
         return _Targets(self)
 
     def find_input_rows(self, indices: Sequence[int] | np.ndarray) -> np.ndarray:

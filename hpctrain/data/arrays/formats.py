@@ -31,7 +31,7 @@ _OTHER_FORMATS = {
     _HDF4_SIGNATURE: "an HDF4 file. Convert it with h4toh5",
     b"PK": "a zip archive without the suffix .npz. Unpack it, or rename it if NumPy wrote it",
 }
-"""What an unsupported file is and what to do with it, by its first bytes."""
+"""Maps the first bytes of an unsupported file to its description and advice for the user."""
 
 
 class ArrayFile(ABC):
@@ -43,7 +43,7 @@ class ArrayFile(ABC):
         self._arrays: dict[str, StoredArray] = {}
 
     def get_array(self, name: str, *, decode: bool = True) -> StoredArray:
-        """Return an array, which stays open with the file. Without `decode`, it has no attributes.
+        """Return an array that stays open with the file; `decode=False` omits its attributes.
 
         Raises:
             DataError: The array cannot be read.
@@ -95,12 +95,14 @@ class _NumpyFile(ArrayFile):
 
 
 class _Hdf5File(ArrayFile):
-    """Also NetCDF-4, which then needs xarray only if it is packed."""
+    """An HDF5 or NetCDF-4 file, read with h5py. Only packed (scaled) values need xarray."""
 
     def _open_array(self, name: str, label: str) -> StoredArray:
         dataset = self._content[name]
         hdf5.load_filters(dataset, label)
-        if dataset.is_virtual:  # only rank 0 opens the sources to learn their filters
+        # A virtual dataset's source files may need compression plugins. Only rank 0 inspects those
+        # files, so every rank loads the plugins in advance.
+        if dataset.is_virtual:
             with suppress(ImportError):
                 importlib.import_module("hdf5plugin")
         rows_per_chunk = dataset.chunks[0] if dataset.chunks else 1
@@ -114,7 +116,8 @@ class _Hdf5File(ArrayFile):
         try:
             # An axis is named after its first dimension scale, or else by its label.
             return [(axis[0].name or "") if len(axis) else axis.label for axis in axes]
-        except (RuntimeError, OSError):  # a copied dataset may refer to scales that stayed behind
+        except (RuntimeError, OSError):
+            # A dataset copied from another file may refer to dimension scales that were not copied.
             return []
 
     def check_complete(self, name: str) -> None:
@@ -175,7 +178,7 @@ class _ZarrStore(ArrayFile):
 
 
 def open_array_file(path: Path) -> ArrayFile:
-    """Open a file or a Zarr store, whose content tells its format. Local.
+    """Open a file or a Zarr store, detecting the format from its content. Local.
 
     Raises:
         DataError: It has another format, or cannot be read.
@@ -201,7 +204,8 @@ def open_array_file(path: Path) -> ArrayFile:
             return _NumpyFile(path, np.lib.npyio.NpzFile(path))  # type: ignore[arg-type]
         if start.startswith(b"\x93NUMPY"):
             return _NumpyFile(path, np.load(path, mmap_mode="r", allow_pickle=False))
-        # HDF5's signature may follow a header of the user's, so its suffixes count too.
+        # An HDF5 file may begin with a user-defined header instead of its signature, so also accept
+        # an HDF5 suffix unless the first bytes show another format.
         is_disguised = start.startswith((b"GRIB", _HDF4_SIGNATURE, b"PK\x03\x04"))
         if start.startswith(b"\x89HDF") or (path.suffix in HDF5_SUFFIXES and not is_disguised):
             return _Hdf5File(path, hdf5.open_hdf5(path))

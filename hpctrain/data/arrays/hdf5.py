@@ -15,7 +15,7 @@ from hpctrain.data.arrays.stored_array import import_reader
 from hpctrain.errors import BackendError, DataError
 
 _OTHER_OPEN_FILES = 128
-"""The file descriptors that are left for everything but a virtual dataset's sources."""
+"""The number of file descriptors reserved for files other than a virtual dataset's sources."""
 
 
 def open_hdf5(path: Path) -> Any:
@@ -71,7 +71,8 @@ def check_virtual_sources(dataset: Any, name: str) -> None:
             f"{limit:,} files may be open. Raise `ulimit -n`, or name the sources by a pattern"
         )
     for file, member in sorted(sources):
-        # %b numbers an unlimited series of sources, which ends at the first missing one.
+        # In a source name, %b stands for the index in an unlimited series of sources. The series
+        # ends at the first missing source, so only index 0 is checked.
         file, member = (text.replace("%b", "0").replace("%%", "%") for text in (file, member))
         try:
             with open_hdf5(_find_source(Path(dataset.file.filename), file)) as source:

@@ -1,4 +1,4 @@
-"""Lists and checks the files of each array, so that other ranks open only those that they read."""
+"""Lists and checks each array's files on one rank, so that other ranks can open them on demand."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ from hpctrain.errors import DataError
 Names = str | list[str]
 """The value of a key such as `data.inputs`: FILE:NAME, or a list of these."""
 DEFAULT_GAP_LABEL = -100
-"""The label of a gap if the files have no common fill value; torch's default `ignore_index`."""
+"""The label for a gap (a missing value) if the files have no common fill value.
+
+The value is torch's default `ignore_index`.
+"""
 
 
 @dataclass
@@ -34,7 +37,7 @@ class Variable:
     shape: tuple[int, ...] = ()
     """The shape of one row."""
     dtype: str = "bool"
-    """A type that holds the unpacked values of all files. Each file widens it, from bool on."""
+    """A dtype that holds the unpacked values of all files, promoted as each file is added."""
     declares_gaps: bool = False
     integer_fill_value: int | None = None
     rows_per_chunk: int = 1
@@ -119,7 +122,10 @@ def _check_array(file: ArrayFile, member: str, key: str) -> None:
 
 
 def _check_axis_order(file: ArrayFile, member: str, seen: dict[tuple[str, ...], str]) -> None:
-    """Refuse named axes that an array of `seen` has in another order, and add these to it."""
+    """Raise DataError if an earlier array has the same named axes in another order.
+
+    `seen` maps the axis names of earlier arrays to an array's name. This array is added to it.
+    """
     array = file.get_array(member)
     if len(set(array.shape)) == len(array.shape):
         return  # all axes differ in length, so another order would show in the shape
@@ -151,7 +157,8 @@ def _add_file(
     variable.rows_per_chunk = max(variable.rows_per_chunk, rows_per_chunk)
     if array.fill_values and dtype.kind in "iu":
         fill_value = int(array.fill_values[0].astype(dtype).astype(np.int64))
-        # One file's fill value may be a class in another file, which the default never is.
+        # If the files' fill values differ, one of them may be a real class in another file. Then
+        # use `DEFAULT_GAP_LABEL`, which is never a class.
         agrees = len(variable.files) == 1 or fill_value == variable.integer_fill_value
         variable.integer_fill_value = fill_value if agrees else DEFAULT_GAP_LABEL
     elif variable.integer_fill_value is not None:

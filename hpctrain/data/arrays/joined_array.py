@@ -1,4 +1,4 @@
-"""Reads the rows of an array that is spread over many files, and keeps few of them open."""
+"""Reads the rows of an array that is spread over many files, keeping only a few files open."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ MAX_OPEN_FILES = 48
 
 
 class OpenFiles:
-    """The open files of the arrays `names`. Each pattern has an equal share. Not thread-safe."""
+    """A cache of the open files of the arrays `names`. Not thread-safe.
+
+    `MAX_OPEN_FILES` is divided equally among the arrays' file patterns.
+    """
 
     def __init__(self, root: str, names: Iterable[str], *, decode: bool) -> None:
         self.search_path = DataSearchPath.resolve(root)
@@ -32,7 +35,8 @@ class OpenFiles:
         files = self._files[pattern]
         if match not in files:
             if len(files) == self.share:
-                # Each batch goes through the files in order, so the oldest are needed soonest.
+                # Close the most recently opened file. Each batch reads the files in order, so the
+                # next batch needs the oldest ones first.
                 _, newest = files.popitem()
                 newest.close()
             files[match] = open_array_file(folder / match)
@@ -59,10 +63,11 @@ class JoinedArray:
         self._dtype = np.dtype(variable.dtype)
         if variable.declares_gaps:
             self._dtype = float_dtype(self._dtype)
-        self._open(0)  # a node with another copy of the data fails now, and not during training
+        # Open the first file now, so that a node whose data differ fails before training starts.
+        self._open(0)
 
     def read(self, rows: np.ndarray) -> np.ndarray:
-        """Return the values of ascending, distinct rows, with NaN for gaps."""
+        """Return the values of ascending, distinct rows, with NaN for missing values."""
         if len(self.variable.files) == 1:
             return self._open(0).read(rows).astype(self._dtype, copy=False)
         values = np.empty((len(rows), *self.variable.shape), self._dtype)

@@ -1,4 +1,7 @@
-"""Decides from [data] and from the values how inputs and targets are preprocessed."""
+"""Chooses the preprocessing of inputs and targets from the [data] section and the stored values.
+
+A gap is a missing value, which a file declares by an attribute such as `_FillValue`.
+"""
 
 from __future__ import annotations
 
@@ -44,14 +47,15 @@ def find_channels_last(config: ArrayFiles, variables: Mapping[str, list[Variable
             "data.channels_last needs rows with at least two axes, but those of "
             f"data.{keys[0]} have the shape {variables[keys[0]][0].shape}; remove the key"
         )
-    # An array with fewer axes than the other has no channel axis to move.
+    # If the inputs have fewer axes than the targets, or the reverse, the side with fewer axes has
+    # no channel axis to move.
     return [key for key in keys if axes[key] == max(axes.values())]
 
 
 def plan_inputs(
     config: ArrayFiles, splits: list[ChannelArray], rows: np.ndarray
 ) -> Statistics | None:
-    """Set the preprocessing of the inputs, and return their statistics if it needs any. Local.
+    """Set the inputs' preprocessing, and return their statistics if any were measured. Local.
 
     Args:
         config: The [data] section.
@@ -69,7 +73,8 @@ def plan_inputs(
         steps.std = _given_or_measured(config, "std", measured.std)
     if has_gaps:
         steps.fill = steps.mean
-        # The ids of an embedding may declare a fill value without using it.
+        # An array of embedding indices may declare a fill value that never occurs. Such indices
+        # must stay integers.
         steps.keeps_integers = may_be_ids(config, splits) and not measured.n_gaps
     return measured
 
@@ -101,7 +106,11 @@ def plan_targets(
 
 
 def _choose_gap_label(config: ArrayFiles, splits: list[ChannelArray]) -> int:
-    """Return the label that marks a gap: the fill value if possible, as a custom loss expects."""
+    """Return the class label that marks a gap.
+
+    Unless `data.ignore_index` is set, the files' fill value is preferred, because a custom loss
+    expects that value.
+    """
     if config.ignore_index is not None:
         return config.ignore_index
     fill_values = [split.arrays[0].variable.integer_fill_value for split in splits]
@@ -112,7 +121,10 @@ def _choose_gap_label(config: ArrayFiles, splits: list[ChannelArray]) -> int:
 
 
 def may_have_unlabeled_samples(targets: ChannelArray) -> bool:
-    """Return True if labels have gaps. Label maps are not read, so a declaration counts. Local."""
+    """Return True if some class labels may be missing. Local.
+
+    Per-pixel label maps are not read. They are assumed to have gaps if they declare a fill value.
+    """
     if not targets.declares_gaps:
         return False
     if targets.shape not in ((), (1,)):  # more than one value for each sample

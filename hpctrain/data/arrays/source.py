@@ -1,4 +1,4 @@
-"""Loads `data.kind = "arrays"`: rank 0 decides how the files are read, and all ranks follow."""
+"""Loads `data.kind = "arrays"`: rank 0 inspects the files and tells all ranks how to read them."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _CHUNK_CACHE_BYTES = 1 << 20
 
 @dataclass
 class _Reading:
-    """Everything that a rank or a data worker needs to read samples. It travels as JSON."""
+    """The settings with which a rank or a data worker reads samples, sent to it as JSON."""
 
     variables: dict[str, list[Variable]]
     """The arrays of each key, such as "test_inputs"."""
@@ -109,7 +109,7 @@ def _names_by_key(
 
 
 def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
-    """Return the `reading` of `open_array_datasets` as far as the files' headers tell. Local."""
+    """Build the `reading` argument of `open_array_datasets` from file headers alone. Local."""
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
     needs_time = config.lead > 0
     variables = inspect_variables(config.root, names, decode=config.decode, needs_time=needs_time)
@@ -120,7 +120,7 @@ def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
 
 
 def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
-    """Read the headers and a sample of the values, and return what `load_arrays` needs. Local."""
+    """Read the headers and some values, and return the `inspection` for `load_arrays`. Local."""
     factory, arguments = config.get_dataset_factory()
     train, test = factory(*arguments)
     splits = [train] if test is None else [train, test]
@@ -192,7 +192,8 @@ def _infer_spec(
 ) -> tuple[Spec, str]:
     steps = train.target_array.steps
     are_labels = steps.gap_label is not None
-    # An ignored label changes the model for two classes, so a mere declaration is not enough.
+    # Setting `ignore_index` changes the model for binary classification, so set it only if labels
+    # may really be missing, not whenever a fill value is declared.
     if are_labels and any(map(preprocessing.may_have_unlabeled_samples, targets)):
         config = config.model_copy(update={"ignore_index": steps.gap_label})
     spec, hint = infer_spec(config, train)
@@ -227,7 +228,7 @@ def _warn_of_interruptions(splits: list[OnDiskArrayDataset]) -> str:
 
 
 def _warn_of_slow_reads(train: OnDiskArrayDataset) -> str:
-    """Return a warning if a shuffled sample costs ten times the reading of its own values."""
+    """Return a warning if reading a random sample loads ten times its size or more, else ""."""
     arrays = train.input_array.arrays + train.target_array.arrays
     sample_bytes = sum(array.variable.row_bytes + _READ_OVERHEAD_BYTES for array in arrays)
     chunk_bytes = {}

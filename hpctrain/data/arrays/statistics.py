@@ -1,4 +1,4 @@
-"""Measures each channel's mean, standard deviation and gaps on a bounded sample of rows."""
+"""Measures each channel's mean, standard deviation and gaps (missing values) on sampled rows."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ _BLOCK_VALUES = 1 << 20
 
 
 class Statistics(NamedTuple):
-    """The moments of each channel, and the gaps of all channels."""
+    """Each channel's mean and standard deviation, and the number of gaps over all channels."""
 
     mean: list[float]
     std: list[float]
-    """1 for a constant channel, so that it can be divided by."""
+    """The standard deviations. A constant channel gets 1, to avoid a division by zero."""
     n_gaps: int
     n_values: int
 
@@ -42,7 +42,7 @@ def sample_input_rows(dataset: OnDiskArrayDataset, training: Rows) -> np.ndarray
 
 
 def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
-    """Measure ascending rows, leaving out their gaps. Local.
+    """Compute the statistics of the given ascending rows, ignoring gaps. Local.
 
     Blocks are merged as in Chan, Golub and LeVeque (1979), which keeps the variance accurate
     where the mean is large.

@@ -1,4 +1,8 @@
-"""One array of one file, whose rows are decoded by its CF attributes."""
+"""One array of one file, decoded according to the Climate and Forecast (CF) conventions.
+
+Attributes such as `scale_factor` say how to unpack the stored numbers, and `_FillValue` marks the
+gaps (missing values).
+"""
 
 from __future__ import annotations
 
@@ -54,10 +58,11 @@ class StoredArray:
         kind = self.stored_dtype.kind
         for key in ("_FillValue", "missing_value"):
             declared = np.ravel(self.get_attribute(key, []))
-            if declared.dtype == bool:  # a flag, which must not turn every 0 or 1 into a gap
+            # A boolean attribute is a flag. As a fill value, it would turn every 0 or 1 into a gap.
+            if declared.dtype == bool:
                 continue
-            # A float32 array often declares 1e20 as a float64, which equals none of its numbers.
-            # A text such as "N/A" marks nothing.
+            # Cast to the stored dtype: a float32 array often declares 1e20 as a float64, which
+            # equals no float32 value. Text such as "N/A" fails the cast and is ignored.
             with suppress(ValueError, TypeError, OverflowError), np.errstate(all="ignore"):
                 stored = declared.astype(self.stored_dtype)
                 if kind == "f" or "_Unsigned" in self._packing:
@@ -73,7 +78,7 @@ class StoredArray:
 
     @cached_property
     def _packing(self) -> dict[str, Any]:
-        """The attributes by which the values differ from the stored numbers."""
+        """The attributes that convert stored numbers to values: scale, offset and signedness."""
         packing: dict[str, Any] = {}
         for key, neutral in _NEUTRAL_PACKING.items():
             value = self.get_attribute(key, neutral)
@@ -86,7 +91,7 @@ class StoredArray:
                 packing[key] = value
         if all(value == _NEUTRAL_PACKING[key] for key, value in packing.items()):
             packing = {}
-        # This attribute says that integers are meant with the other signedness than stored.
+        # `_Unsigned` says that stored signed integers are to be read as unsigned, or the reverse.
         unsigned = str(self.get_attribute("_Unsigned"))
         becomes_unsigned = self.stored_dtype.kind == "i" and unsigned == "true"
         becomes_signed = self.stored_dtype.kind == "u" and unsigned == "false"
@@ -117,7 +122,7 @@ class StoredArray:
         xarray = import_reader("xarray", f"{self.name} has {' and '.join(self._packing)}")
         attributes = dict(self._packing)
         if self.fill_values and attributes.keys() & _NEUTRAL_PACKING.keys():
-            # The precision that xarray chooses depends on it.
+            # The float dtype that xarray chooses depends on whether `_FillValue` is set.
             attributes["_FillValue"] = (self._fill_numbers or self.fill_values)[0]
         packed = xarray.Variable(["element"], stored.ravel(), attributes)
         values: np.ndarray = xarray.conventions.decode_cf_variable(self.name, packed).values

@@ -16,7 +16,7 @@ from hpctrain.errors import DataError
 _STEP_TOLERANCE = 0.2
 """The fraction by which time steps may differ, as months of 28 and 31 days do."""
 _TIME_NAMES = ("time", "Time", "TIME", "valid_time", "XTIME")
-"""The usual names of time. The last two are those of ERA5 and WRF."""
+"""Common names of the time coordinate. ERA5 uses "valid_time", and WRF uses "XTIME"."""
 
 
 class TimeSpan(NamedTuple):
@@ -48,7 +48,8 @@ def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
         if not file.has_array(place):
             continue
         array = file.get_array(place)
-        # NetCDF-4 stores a dimension without a coordinate as zeros, under this name.
+        # NetCDF-4 stores a dimension without a coordinate as an array of zeros, and marks that
+        # array with this text in its NAME attribute.
         is_placeholder = "not a netCDF variable" in array.get_attribute("NAME", "")
         if array.shape == (n_rows,) and array.dtype.kind in "iuf" and not is_placeholder:
             # The first two and the last two rows, as far as they exist.
@@ -71,7 +72,8 @@ def find_interruptions(spans: Sequence[TimeSpan | None]) -> list[int]:
         last_two = times[index - 1][-2:]
         first_two = times[index][:2]
         steps = [*np.diff(last_two), *np.diff(first_two)]
-        if not steps:  # between files of one row each, only the other jumps tell the time step
+        # If both files have only one row, use the median time difference between files as the step.
+        if not steps:
             steps = [usual_jump]
         # An unknown time is NaN, which fails the comparison and so counts as an interruption.
         if not all(abs(jump - step) < _STEP_TOLERANCE * step for step in steps):

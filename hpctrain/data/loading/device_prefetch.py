@@ -34,9 +34,10 @@ class PendingGpuCopy:
 
 @dataclass(frozen=True)
 class DeferredGpuCopy:
-    """An opaque micro-batch, which is copied on the stream that computes with it.
+    """A micro-batch of arbitrary Python objects, which is copied to the GPU on the compute stream.
 
-    Its objects may hide tensors from `record_stream`, so a side stream would not be safe.
+    The objects may hold tensors that `record_stream` cannot reach, so a side stream would not be
+    safe.
     """
 
     inputs: BatchData

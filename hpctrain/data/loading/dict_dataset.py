@@ -150,7 +150,7 @@ def _select_item_fields(item: Mapping[str, Any], names: FieldNames) -> Any:
 
 
 def _list_to_tensor(numbers: list[Any]) -> torch.Tensor:
-    """Return a list of numbers as a tensor, which a 16-bit default dtype must not round."""
+    """Convert a list of numbers to a tensor, in float32 if the default dtype has only 16 bits."""
     tensor = torch.tensor(numbers)
     is_rounded = tensor.dtype in (torch.bfloat16, torch.float16)
     return torch.tensor(numbers, dtype=torch.float32) if is_rounded else tensor

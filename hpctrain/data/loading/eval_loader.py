@@ -38,7 +38,8 @@ def iter_eval_batches(
         expand = samples.to_model_inputs
 
     def read_pinned(rows: np.ndarray) -> tuple[BatchData, BatchData]:
-        torch.cuda.set_device(device)  # a new thread would pin memory through GPU 0
+        # A new thread defaults to GPU 0, where pinning memory would create a CUDA context.
+        torch.cuda.set_device(device)
         inputs, targets = read(rows, epoch=0)
         return inputs.pin_memory(), targets.pin_memory()
 

@@ -72,7 +72,10 @@ class MicroBatches:
         return [(self.inputs, self.targets)]
 
     def is_finite(self, *, has_gaps: bool = False) -> bool:
-        """Return True if the batch has no inf or NaN, apart from gaps in its targets. Local."""
+        """Return True if the batch has no inf or NaN. Local.
+
+        With `has_gaps`, NaN in the targets marks a missing value and is allowed.
+        """
         tensors: list[torch.Tensor] = []
         for inputs, targets in self.host_batches():
             if has_gaps and isinstance(targets, torch.Tensor):
@@ -306,7 +309,8 @@ class PrefetchingLoader:
 
     def _discard_prefetched(self) -> None:
         for _, job in self._prefetched:
-            job.cancel()  # one that already runs ends by itself before the next one starts
+            # A read that has already started cannot be canceled; its result is dropped.
+            job.cancel()
         self._prefetched.clear()
 
     def _load_batch(self, step: GlobalBatchRange) -> RankBatch:

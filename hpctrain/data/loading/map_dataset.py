@@ -30,7 +30,9 @@ class BatchCollator:
     """The value of `data.kind`, for error messages."""
     collate: Callable[[list[Any]], Any] | None
     is_opaque: bool = False
-    """True if a batch is opaque even where its tensors happen to have one row for each item."""
+    """True if every batch is treated as an `OpaqueBatch`, which cannot be sliced by sample, even if
+    its tensors happen to have one row for each item.
+    """
     lock: Lock = field(default_factory=Lock)
     """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
     """
@@ -59,7 +61,8 @@ class BatchCollator:
             except OSError as error:
                 culprit = f"one of the rows {min(rows)} to {max(rows)}"
                 if not batched:
-                    culprit = f"item {rows[len(items)]}"  # the first that was not appended
+                    # The failed item is the first one that is missing from `items`.
+                    culprit = f"item {rows[len(items)]}"
                 raise DataError(
                     f'data.kind = "{self.kind}": {culprit} cannot be read: {error}. Put another '
                     "one in its place: a resumed run needs the same number of items"
@@ -77,7 +80,9 @@ class BatchCollator:
         size = len(rows)
         is_pair = isinstance(batch, list | tuple) and len(batch) == 2
         if self.collate and (self.is_opaque or _find_unstacked_leaf(batch, size) is not None):
-            if is_pair and size == 2:  # it could be a list with one entry for each item
+            # With two items, a list of length 2 could be (inputs, targets) or hold one entry per
+            # item. Collating a single item tells the two cases apart.
+            if is_pair and size == 2:
                 is_pair = len(self.collate(items[:1])) == 2
             parts = batch if is_pair else (batch, None)
             return OpaqueBatch(parts[0], size), OpaqueBatch(parts[1], size)

@@ -19,13 +19,13 @@ OPAQUE_FORM = "joined by data.collate into something other than tensors with one
 
 
 class OpaqueBatch(NestedBatch):
-    """Any result of a collate function. A part of it has to be collated from its own samples."""
+    """A collated batch that cannot be sliced, so each micro-batch must be collated separately."""
 
     def __getitem__(self, rows: slice) -> NestedBatch:
         raise TypeError("this batch has no row for each sample; collate its parts separately")
 
     def to(self, device: torch.device | str, non_blocking: bool = False) -> NestedBatch:
-        """Return a copy on `device`. An object with a method `to` decides itself what moves."""
+        """Return a copy on `device`. An object that has a `to` method is moved by that method."""
         tree = _map_object(self.tree, lambda t: t.to(device, non_blocking=non_blocking), device)
         return OpaqueBatch(tree, len(self))
 
@@ -62,7 +62,8 @@ def _map_object(
     if id(value) in parents or callable(value) or isinstance(value, Enum | ModuleType):
         return value
     if device and hasattr(type(value), "to"):
-        result = _map_object(value, lambda tensor: tensor)  # `to` may work in place
+        # Copy the object first, because its `to` method may work in place.
+        result = _map_object(value, lambda tensor: tensor)
         moved = result.to(device)
         return result if moved is None else moved
     if isinstance(value, list | tuple):
@@ -74,7 +75,7 @@ def _map_object(
             result[key] = visit(member)
         return result
     attributes = getattr(value, "__dict__", {})
-    if not attributes and is_dataclass(value):  # it has slots
+    if not attributes and is_dataclass(value):  # A dataclass with slots has no `__dict__`.
         attributes = {field.name: getattr(value, field.name) for field in fields(value)}
     result = copy.copy(value) if attributes else value
     for name, member in attributes.items():

@@ -24,7 +24,8 @@ def temporary_seed(bits: int) -> Iterator[Callable[[int], None]]:
     numpy_state = np.random.get_state()  # noqa: NPY002
     torch_state = torch.get_rng_state()
     shared = ACTIVE_RNG.shared
-    ACTIVE_RNG.shared = None  # shuffles must follow this seed too
+    # Deactivate the RNG that ranks share for shuffles, so that shuffles also use this seed.
+    ACTIVE_RNG.shared = None
 
     _seed_global_rngs(bits)
     try:

@@ -139,7 +139,7 @@ class GlobalBatchSampler:
         self._shard_sizes_R: np.ndarray | None = None
         """The number of samples in each rank's shard; None under iid."""
         self._end = n_samples
-        """The cursor at the end of an epoch. It includes the turns of ranks with no sample left."""
+        """The cursor at the end of an epoch, counting the positions of exhausted shards too."""
         self._local_shard = np.empty(0, np.uint32)
         self._shards_crc32 = 0
         if shards is not None:
@@ -232,7 +232,7 @@ class GlobalBatchSampler:
             if stop - start > 2:
                 stop -= 1  # leave two samples for the last batch
             else:
-                stop += 1  # this batch cannot spare one, so it takes the last sample too
+                stop += 1  # This batch is too small to shrink, so it takes the last sample too.
         if stop - start == 1:
             if stop < self._end:
                 stop += 1  # exceed the run's length by one sample
@@ -255,7 +255,8 @@ class GlobalBatchSampler:
 
         used_before = self._samples_used(start)
         if samples_left is not None and self._samples_used(stop) - used_before > samples_left:
-            # The run ends within this batch. Not every position holds a sample, so search for it.
+            # The run ends within this batch. Positions of exhausted shards hold no sample, so
+            # bisect for the cursor at which `samples_left` samples are used.
             cursors = range(start, stop + 1)
             n_allowed = bisect_right(cursors, used_before + samples_left, key=self._samples_used)
             stop = cursors[n_allowed - 1]
@@ -311,7 +312,8 @@ class GlobalBatchSampler:
         Batches are short at the end of an epoch or of a shard.
         """
         if self.never_single:
-            # Batches give samples to their neighbors, so their sizes have no closed form.
+            # Samples move between neighboring batches to avoid a batch of one, so the batch sizes
+            # must be computed step by step.
             this_epoch = list(self._iter_batch_sizes(self.position, batch_global))
             if steps <= len(this_epoch):
                 return sum(this_epoch[:steps])
@@ -396,7 +398,8 @@ class GlobalBatchSampler:
         for name, current in self._settings_to_match_on_resume().items():
             if saved[name] != current:
                 raise ConfigError(_format_resume_mismatch(name, saved[name], current))
-        self._computes_order = bool(saved.get("computes_order"))  # never up to release 0.3.0
+        # Checkpoints up to release 0.3.0 lack this counter; their runs always shuffled in memory.
+        self._computes_order = bool(saved.get("computes_order"))
         self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:  # asynchronous ranks have each saved their own position
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())
@@ -426,7 +429,7 @@ class GlobalBatchSampler:
         assert self._shard_sizes_R is not None
         used_R: np.ndarray = np.minimum(turns_R, self._shard_sizes_R)
         if self.never_single:
-            # A shard's last sample goes with the one before it.
+            # A shard's last two samples are taken in the same step.
             has_one_left_R = (used_R == self._shard_sizes_R - 1) & (self._shard_sizes_R > 1)
             used_R = np.where(has_one_left_R, self._shard_sizes_R, used_R)
         return used_R

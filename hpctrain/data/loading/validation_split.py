@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from hpctrain.data.config import ItemSource
 
 MAX_LISTED_ROWS = 10_000_000
-"""The largest dataset whose split is held as lists of rows, which take 17 bytes a row to make."""
+"""The largest dataset whose split is stored as index arrays; building them takes 17 bytes a row."""
 
 
 @dataclass(frozen=True)

@@ -70,12 +70,14 @@ class DataWorkerPool:
         context = torch.multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["hpctrain.data.loading.worker_processes"])
         self._processes: list[BaseProcess] = []
-        # Runs at exit at the latest, before multiprocessing joins its children.
+        # The finalizer stops the workers at exit at the latest, before multiprocessing joins them.
         pool = (self._idle, self._processes)
         self._finalizer = Finalize(self, _stop_workers, pool, exitpriority=0)
         with _hide_main_module():
             for helper in (resource_tracker, forkserver):
-                with stop_signals_blocked():  # per helper: starting the first one unblocks them
+                # Block the signals again for each process, because starting the resource tracker
+                # unblocks them.
+                with stop_signals_blocked():
                     helper.ensure_running()
             for number in range(count):
                 parent_end, child_end = context.Pipe()
@@ -120,7 +122,7 @@ def _stop_workers(idle: queue.SimpleQueue[Connection], processes: list[BaseProce
     deadline = time.monotonic() + _JOIN_TIMEOUT_S
     for process in processes:
         process.join(max(deadline - time.monotonic(), 0.0))
-        process.kill()  # in case it is still reading
+        process.kill()  # The worker may still be reading.
         process.join(_JOIN_TIMEOUT_S)  # a hung file system can block even a kill
 
 

@@ -46,7 +46,7 @@ def shield_workers_from_signals() -> Iterator[None]:
     try:
         with stop_signals_blocked():
             yield
-    finally:  # some may run where others did not start
+    finally:  # Register the workers that did start, even if starting another one failed.
         _WORKERS.update(worker for worker in active_children() if worker not in before)
 
 
@@ -64,14 +64,16 @@ def start_shielded_workers(start: Callable[[Any], Iterator[Any]], loader: Any) -
 
 
 def _kill_remaining_workers() -> None:
-    with suppress(ValueError):  # in another thread
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # torch's handler takes it for a failure
+    with suppress(ValueError):  # `signal.signal` raises ValueError outside the main thread.
+        # Remove torch's SIGCHLD handler, which would report a killed worker as a failure.
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     for worker in list(_WORKERS):
-        with suppress(ValueError):  # closed
+        with suppress(ValueError):  # The process object may be closed already.
             worker.kill()
 
 
-Finalize(None, _kill_remaining_workers, exitpriority=0)  # before multiprocessing waits for them
+# At exit, kill the workers before multiprocessing waits for them.
+Finalize(None, _kill_remaining_workers, exitpriority=0)
 
 
 class IgnoreStopSignals:

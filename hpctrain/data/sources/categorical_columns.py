@@ -13,7 +13,10 @@ from hpctrain.errors import DataError
 
 MAX_CATEGORIES = 1000
 _ALWAYS_CATEGORICAL = 20
-"""Up to this number, any texts count as categories; more could be identifiers or dates."""
+"""A text column with at most this many distinct values is always categorical.
+
+A column with more distinct values could hold identifiers or dates.
+"""
 _ROWS_PER_CATEGORY = 4
 _LISTED_SPELLINGS = 3
 _NUMBER = re.compile(r"[-+]?(\d+(?:[.,]\d*)?|[.,]\d+)(e[-+]?\d{1,3})?", re.ASCII)
@@ -47,7 +50,7 @@ def parse_code(text: str) -> Decimal | None:
 
 
 def is_spelled_as_number(text: str) -> bool:
-    """Return True for a text that reading as a number leaves as it is: 1, but not 01. Local."""
+    """Return True if parsing the text as a number keeps its spelling: "1", but not "01". Local."""
     return bool(_PLAIN_NUMBER.fullmatch(text))
 
 
@@ -59,16 +62,16 @@ def match_categories(column: Any, known: Sequence[str], *, by_value: bool = Fals
     Args:
         column: A pandas Series. An empty cell becomes "".
         known: The categories or classes.
-        by_value: A cell that is none of them matches the first with its value, as 01 does 1.
+        by_value: Match an unknown cell to the first category of equal value, such as 01 to 1.
     """
     cells = column.astype(str).where(column.notna(), "")
     texts = unify_unicode_forms(cells.str.strip(), known)
     if not by_value:
         return texts
     exact = set(known)
-    # In reverse, so that the first category with a value overwrites the later ones.
+    # Iterate in reverse, so that the first of several categories with equal numeric value wins.
     of_value = {parse_code(text): text for text in reversed(known)}
-    of_value.pop(None, None)  # words have no value
+    of_value.pop(None, None)  # Categories that are words have no numeric value.
     spellings = {
         text: text if text in exact else of_value.get(parse_code(text), text)
         for text in texts.unique()
@@ -77,9 +80,10 @@ def match_categories(column: Any, known: Sequence[str], *, by_value: bool = Fals
 
 
 def needs_matching_by_value(training_cells: Any, known: Sequence[str]) -> bool:
-    """Return True if the configuration spells a column's codes in another way than its file. Local.
+    """Return True if the configuration and the file spell numeric categories differently. Local.
 
-    That is not so if matching by value would merge two of the file's spellings, as 1.1 and 1.10.
+    An example is 1 in the configuration and 01 in the file. The result is False if matching by
+    numeric value would merge two of the file's categories, such as 1.1 and 1.10.
     """
     spellings = match_categories(training_cells.drop_duplicates(), known).drop_duplicates()
     matched = match_categories(spellings, known, by_value=True)

@@ -10,7 +10,7 @@ from hpctrain.units import format_memory
 
 MAX_FILE_BYTES = 64 << 30
 MAX_LINE_BYTES = 16 << 20
-"""More than a chunk, so only a line that spans chunks can be too long."""
+"""This limit exceeds the chunk size, so only lines that span chunks need to be checked."""
 
 
 def iter_size_checked_chunks(stream: DecompressingReader) -> Iterator[bytes]:

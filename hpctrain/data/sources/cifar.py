@@ -86,7 +86,8 @@ def _read_from_tar_archive(config: CifarBinary, path: Path, arrays: Arrays) -> N
     missing = _first_record_per_file(config)
     with DecompressingReader(path) as stream, stream.wrap_read_errors():
         try:
-            # One pass, nothing unpacked to disk: the archive's order decides.
+            # Stream the archive once, reading its files in stored order without unpacking them to
+            # disk.
             archive = tarfile.open(fileobj=cast("IO[bytes]", stream), mode="r|")  # noqa: SIM115
             for member in archive:
                 name = PurePosixPath(member.name).name

@@ -22,9 +22,9 @@ from hpctrain.errors import ConfigError, DataError
 MAX_COLUMNS = 100_000
 _START_LINES = 10_000
 _START_ROWS = 20
-"""The layout is inferred from this many rows, among at most this many lines."""
+"""The layout is inferred from the first `_START_ROWS` rows within `_START_LINES` lines."""
 _SEPARATORS = (";", "\t", "|", ",")
-"""In the order of preference, where several fit equally well."""
+"""The candidate separators. If several fit equally well, the earliest is chosen."""
 _BLANKS = r"\s+"
 # Matches a quoted cell: its opening quote comes first, or follows a separator or a blank.
 _QUOTED = re.compile(r'"(?<![^,;|\s]")[^"]*"')
@@ -64,7 +64,7 @@ def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] 
         frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     if not isinstance(frame, pandas.DataFrame):
         raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
-    return frame.dropna(how="all")  # spreadsheets leave such rows at the end
+    return frame.dropna(how="all")  # Spreadsheets often export empty rows at the end.
 
 
 def iter_csv(
@@ -152,7 +152,7 @@ def _explain_pandas_errors(path: Path) -> Iterator[None]:
         ) from None
     except pandas.errors.EmptyDataError:
         raise DataError(f"{path}: is empty; it needs a line of column names, then rows") from None
-    except ValueError as error:  # pandas' own errors are of this kind
+    except ValueError as error:  # The parser errors of pandas derive from ValueError.
         if "out of memory" in str(error):
             raise MemoryError from None
         raise DataError(
@@ -228,7 +228,7 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
     has_word = re.search(r"[^\W\d_]{2}", first)  # two letters in a row
-    if above and not has_word:  # NumPy writes the names as a comment
+    if above and not has_word:  # `numpy.savetxt` writes the column names as a comment line.
         names = lines[above[-1]].lstrip("# ")
         split = names.split(None if sep == _BLANKS else sep)
         return {"sep": sep, "skiprows": rows[0], "names": [name.strip('" ') for name in split]}
@@ -326,9 +326,10 @@ def _detect_column_sums_row(frame: Any) -> str:
     last_D = np.nan_to_num(values_ND[-1])
     with np.errstate(all="ignore"):
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
-        # Well beyond the largest magnitude in the rows above; fmax ignores NaN.
+        # Find the columns whose last value far exceeds all magnitudes above it; fmax ignores NaN.
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
-    # Among small whole numbers, a sample within the range of the others can be a sum by chance.
+    # A small integer can equal its column's sum by chance. A match therefore counts only if the
+    # value is far out of range, or is a fractional sum of several terms.
     is_fractional_D = last_D % 1 > 0
     has_several_terms_D = (above_ND != 0).sum(0) > 1
     evident_D = sums_D & (outside_D | (is_fractional_D & has_several_terms_D))

@@ -122,7 +122,8 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
     task = config.task
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch) or targets.is_complex():
         task = task or "own"
-    # Other tasks are spared the trial, which advances a dataset's own random generator.
+    # Only task = "own" is tested for batches that cannot be sliced, because reading the test batch
+    # advances any random generator that the dataset holds.
     if task == "own" and config.collate and _has_opaque_batch(dataset, reader):
         inputs = OpaqueBatch(None, size=1)
     dataset = unwrap_subset(dataset)
@@ -156,12 +157,14 @@ def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
 
 
 def _has_opaque_batch(dataset: Any, reader: BatchCollator) -> bool:
-    """Return True if a few items from all over the dataset are collated into an opaque batch.
+    """Return True if a test batch of evenly spaced items cannot be sliced by sample.
 
-    The first item alone can mislead: a graph with a single node has one row, too.
+    One item is not enough for this test: a graph with a single node seems to have one row per
+    sample.
     """
     rows = [index * len(dataset) // _TRIAL_ITEMS for index in range(_TRIAL_ITEMS)]
-    # An error recurs in training if it matters; the function may only be meant for batches of one.
+    # Ignore errors, because the collate function may support only batches of one item. A real error
+    # is raised again during training.
     with temporary_seed(_FACTORY_SEED), suppress(Exception):
         return isinstance(reader.read_batch(dataset, rows)[0], OpaqueBatch)
     return False

@@ -40,7 +40,7 @@ _Request = tuple[Sequence[str], bool]
 
 IMAGE_SUFFIXES = (".jpg", ".jpeg", ".png", ".bmp", ".gif", ".ppm", ".tif", ".tiff", ".webp")
 RARE_IMAGE_SUFFIXES = (".jfif", ".jpe", ".avif", ".pgm", ".jp2")
-"""Only `predict` reads these: in training they would change the samples of a run that resumes."""
+"""Suffixes that only `predict` reads. In training, they would add samples to a resumed run."""
 _SYSTEM_FOLDERS = {"@eaDir", "#recycle", "@Recycle", "$RECYCLE.BIN"}
 """Folders with thumbnails or deleted files."""
 _TRAIN_NAMES = {"train", "training"}
@@ -51,9 +51,12 @@ _TIFF_SUFFIXES = (".tif", ".tiff")
 _CHECKED_TIFFS = 16
 _CHECKED_PAGES = 16
 _THUMBNAIL_OR_MASK = 0b101
-"""The bits of the TIFF tag NewSubfileType that mark a page without values of its own."""
+"""The bits of the TIFF tag NewSubfileType that mark a page as a thumbnail or a mask."""
 _COLOR_BANDS = {0: 1, 1: 1, 3: 1, 5: 4}
-"""The bands of gray, palette and CMYK by the tag PhotometricInterpretation. The others have 3."""
+"""The number of color bands by the TIFF tag PhotometricInterpretation.
+
+The entries are for gray, palette and CMYK images. All other images have 3 bands.
+"""
 _TIFF_RECIPE = (
     'To keep all values, use the recipe for multi-band TIFF in the guide "Scientific data"'
 )
@@ -143,10 +146,10 @@ def channel_statistics(config: ImageFolder) -> tuple[tuple[float, ...], tuple[fl
 def make_hf_image_processor(config: ImageFolder) -> Any:
     """Return an image processor of transformers that prepares images as validation does. Local."""
     transformers = import_module("transformers")
-    # BiT's is a plain resize and center crop, which suits any model. Where transformers has both
-    # classes, the second needs torchvision.
+    # BiT's image processor only resizes and center-crops, which suits any model. Prefer its PIL
+    # variant: where that exists, `BitImageProcessor` needs torchvision.
     make = getattr(transformers, "BitImageProcessorPil", None) or transformers.BitImageProcessor
-    # It crops whole pixels, so only equal margins keep the crop in the center.
+    # The processor crops whole pixels, so the crop is centered only if both margins are equal.
     margin = round(config.side * (_RESIZE_RATIO - 1) / 2)
     return make(
         size={"shortest_edge": config.side + 2 * margin},
@@ -164,7 +167,7 @@ def _test_folder_is_train_folder(config: ImageFolder) -> bool:
 
 @dataclass(frozen=True)
 class _FolderScan:
-    """What a node's first rank has found in the folders. It travels as JSON."""
+    """The classes and image files that a node's first rank found, broadcast as JSON."""
 
     classes: list[str]
     files: dict[str, list[list[str]]]
@@ -215,10 +218,12 @@ def _check_tiff_sample(files: Sequence[str]) -> list[str]:
     is_readable = len(tiffs) < len(files)  # files of other formats count as readable
     for file in sample:
         loss = _describe_tiff_loss(file)
-        with suppress(Exception), Image.open(file) as image:  # its batch reports a damaged file
+        # A damaged file is ignored here, and reported when its batch is read.
+        with suppress(Exception), Image.open(file) as image:
             is_readable = True
-            # Writers declare a fourth band as alpha by default. Real alpha is mostly 0 or 255.
-            # Both are 0 modulo 255, so a median above 0 means that most values lie between them.
+            # TIFF writers declare a fourth band as alpha by default, even if it holds measurements.
+            # Real alpha is mostly 0 or 255, both of which are 0 modulo 255. A median above 0
+            # therefore suggests measurements.
             if "A" in image.getbands() and np.median(np.asarray(image.getchannel("A")) % 255):
                 loss = "has an alpha band that seems to hold measurements, but alpha is not read"
         if loss:
@@ -229,7 +234,7 @@ def _check_tiff_sample(files: Sequence[str]) -> list[str]:
 
 
 def _describe_tiff_loss(file: str) -> str:
-    """Return what a TIFF file loses as 8-bit RGB according to its tags, or "" for nothing."""
+    """Describe the pages, bands or bits that a TIFF file loses as 8-bit RGB; "" if none."""
     from PIL.TiffImagePlugin import ImageFileDirectory_v2
 
     if not file.lower().endswith(_TIFF_SUFFIXES):
@@ -262,7 +267,7 @@ def _describe_tiff_loss(file: str) -> str:
 
 
 def _list_images(folder: Path, every: bool) -> tuple[dict[str, list[str]], list[str]]:
-    """Return the image files of each class folder, sorted by name, and a warning of others."""
+    """Return each class folder's sorted image files, and warnings about skipped files."""
     _, subfolders, _ = next(walk_following_links(folder))
     names = sorted(subfolders)
     if not names:
@@ -465,7 +470,7 @@ def _turn_upright(image: Any) -> None:
     """Apply an image's EXIF orientation in place, if it has one that can be read."""
     from PIL import ImageOps
 
-    image.load()  # damaged pixels must raise
+    image.load()  # Decode outside `suppress`, so that damaged pixel data raise an error.
     # Pillow raises many kinds of errors for damaged EXIF data, which leave the pixels usable.
     with suppress(Exception):
         ImageOps.exif_transpose(image, in_place=True)

@@ -34,11 +34,11 @@ if TYPE_CHECKING:
     from hpctrain.data.config import Libsvm
 
 _TEST_FRACTION = 0.2
-"""Held out when neither `test` nor `test_fraction` is given."""
+"""The validation fraction if neither `test` nor `test_fraction` is given."""
 _MAX_CLASSES = 1000
 _BLOCK_ROWS = 4096
 _DENSE_BYTES = 1 << 28
-"""From this size on examples stay sparse, if that is smaller."""
+"""Above this dense size in bytes, the features are stored sparsely if that takes less memory."""
 _MIN_DENSE_ROWS = 64
 """Number of dense batch rows that must fit in memory in addition to the sparse examples."""
 _SPARSE = {"ends": np.int64, "indices": np.int32, "values": np.float32}

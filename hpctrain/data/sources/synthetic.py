@@ -86,7 +86,8 @@ def _plan_synthetic_arrays(config: Synthetic) -> ArrayLoadPlan:
             inputs = arrays[f"{split}_inputs"]
             targets = arrays[f"{split}_targets"]
             for block, start in enumerate(range(0, counts[split], _BLOCK_ROWS)):
-                # A block has its own stream: a limited set is the beginning of the whole one.
+                # Each block has its own generator, so a dataset with a sample limit begins like the
+                # full dataset.
                 rng = make_seeded_generator(RngPurpose.EXAMPLES, config.teacher_seed, number, block)
                 rows = inputs[start : start + _BLOCK_ROWS]
                 rng.standard_normal(dtype=np.float32, out=rows)

@@ -39,13 +39,13 @@ _Files = Mapping[str, Path]
 MAX_CELL_CHARACTERS = 10_000
 MAX_CLASSES = 100_000
 MAX_MAGNITUDE = 1e100
-"""The limit for numbers that are standardized: their squares must add up in float64."""
+"""The largest magnitude in a standardized column, so that its sum of squares fits float64."""
 _MAX_INT_CLASSES = 20
 """A target with up to this many different whole numbers holds classes."""
 _LISTED_CATEGORIES = 20
 _MAX_LISTED = 12
 _TEST_FRACTION = 0.2
-"""Held out when neither `test` nor `test_fraction` is given."""
+"""The validation fraction if neither `test` nor `test_fraction` is given."""
 _NAMELESS = r"Unnamed: \d.*"
 """Matches the name that pandas gives to an unnamed column, such as a row index."""
 _DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}")
@@ -111,7 +111,8 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
     }
     inputs, targets, _ = _select_columns(config, files, frames)
     if config.options.keys() & {*SELECTING_OPTIONS, "columns", "filters"}:
-        return  # these cells may not be the ones that training reads
+        # These options select rows or columns, so training may not read the previewed cells.
+        return
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, _ = _drop_incomplete_rows(config, files, data)
     if not len(data):
@@ -249,7 +250,10 @@ def _normalize_column_names(config: NamedColumns) -> NamedColumns:
 def _find_code_columns(
     config: NamedColumns, frames: Mapping[str, Any], inputs: list[str], targets: list[str]
 ) -> list[str]:
-    """Return the columns of listed categories, and a target that may hold classes."""
+    """Return the columns in which a cell such as 01 is a category's code rather than a number.
+
+    These are the inputs listed in `data.words`, and the target column if it may hold classes.
+    """
     codes = [name for name in inputs if name in config.words]
     if len(targets) > 1 or config.task == "regression":
         return codes
@@ -263,9 +267,10 @@ def _find_code_columns(
 def _read_spellings(
     config: NamedColumns, files: _Files, frames: Mapping[str, Any], names: list[str]
 ) -> Any:
-    """Return these columns of all files as the files spell them, where pandas has read 01 as 1.
+    """Return the columns `names` of all files in their original spelling, such as 01 instead of 1.
 
-    That takes a second pass, because only the first shows whether a target holds classes.
+    A CSV file is read a second time, with these columns as text. The first pass must parse them as
+    numbers to show whether the target holds classes.
     """
     import pandas
 
@@ -280,7 +285,9 @@ def _read_spellings(
 def _is_parquet(path: Path) -> bool:
     """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
     if not path.is_dir():
-        with DecompressingReader(path) as stream:  # PAR1 may also begin a column name
+        # A CSV header could also begin with Parquet's magic bytes PAR1, so require a binary byte
+        # after them.
+        with DecompressingReader(path) as stream:
             return bool(re.match(rb"PAR1[^ -~\t\r\n]", stream.read(5)))
     parts = (file for file in path.rglob("[!._]*") if file.is_file())
     if not any(map(_is_parquet, parts)):
@@ -294,7 +301,9 @@ def _read_dataframe(path: Path, config: NamedColumns, text_columns: Collection[s
 
     if not _is_parquet(path):
         frame = read_csv(path, config.options, text_columns)
-        if not text_columns and "nrows" not in config.options:  # it needs the numbers
+        # The check for a totals row needs numeric columns, so skip it when columns are read as
+        # text.
+        if not text_columns and "nrows" not in config.options:
             check_no_totals_row(path, frame)
     else:
         try:
@@ -321,7 +330,7 @@ def iter_table_chunks(
         path: The table.
         options: The value of `data.options`; Parquet needs none of them here.
         text_columns: The columns of a CSV file that stay text, even if they look like numbers.
-        rows: The rows of a chunk. Those without any value are counted, but left out.
+        rows: The number of rows per chunk. Empty rows are numbered, but not yielded.
 
     Raises the errors of `load_tabular_dataset`.
     """
@@ -344,7 +353,8 @@ def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
         batches = dataset.dataset(path, partitioning="hive").to_batches(
             batch_size=rows, batch_readahead=1, fragment_readahead=1
         )
-        for batch in batches:  # an empty cell must not turn the integers of its batch into floats
+        # `integer_object_nulls` keeps an empty cell from turning a batch's integers into floats.
+        for batch in batches:
             yield batch.to_pandas(ignore_metadata=True, integer_object_nulls=True)
     except ImportError:
         raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
@@ -512,7 +522,8 @@ def _raise_mixed_type_column(
         if may_be_code:
             hint = codes_hint + hint
         problem = f"which is not a number. {hint}"
-        fits_no_number_format = _missing_value_hint(odd) in problem  # the advice of last resort
+        # `number_format_hint` falls back to the missing-value hint if it recognizes no format.
+        fits_no_number_format = _missing_value_hint(odd) in problem
         only_first_row_is_text = is_number.iloc[1:].all()
         if only_first_row_is_text and fits_no_number_format:
             problem += f"{_UNITS_ROW}; "
@@ -571,8 +582,10 @@ def _encode_targets(
     Returns (N,) class indices or (N, outputs) values, with metadata such as the class names.
 
     The task depends only on the training file, so another validation file cannot change it.
-    `spelled` is the first column as the file spells it, or None to name classes by their
-    numbers. Those of a Parquet file's floats are named so too.
+
+    `spelled` is the first target column in the file's original spelling, which gives the class
+    names. If `spelled` is None, or holds floats from a Parquet file, numeric classes are named by
+    their values.
     """
     text = [column.name for column in columns if column.dtype != np.float64]
     values = columns[0].to_numpy()
@@ -634,10 +647,11 @@ def _encode_targets(
 def _name_classes_as_spelled(
     spelled: Any, values_N: np.ndarray, is_train: np.ndarray, known: Sequence[str]
 ) -> tuple[list[str], np.ndarray]:
-    """Return the names of classes that look like numbers, ordered by value, and each row's (N,)."""
+    """Return the names of numeric classes, sorted by value, and each row's class index (N,)."""
     texts = categorical.match_categories(spelled, known)
     if not (values_N % 1).any():
-        # Programs write the same label as 1 or 1.0, and as True or TRUE. Its first spelling counts.
+        # Programs write the same label as 1 or 1.0, and as True or TRUE. Merge such variants under
+        # the spelling that occurs first.
         spellings = texts.unique()
         label_of = {t: re.sub(r"[.,]0{1,2}$", "", t.lower()) for t in (*known, *spellings)}
         first = {label: text for text, label in reversed(label_of.items())}

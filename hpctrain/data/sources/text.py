@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from hpctrain.data.config import Text
 
 _TEST_FRACTION = 0.1
-"""Held out when neither `test` nor `test_fraction` is given."""
+"""The validation fraction if neither `test` nor `test_fraction` is given."""
 _CHECKED_AT_START = 1 << 20
 """The number of token ids that are compared with the vocabulary before training."""
 
@@ -101,7 +101,8 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
     if by_char and isinstance(train, ChunkedTextCorpus) and isinstance(file, ChunkedTextCorpus):
         stop = parts["train"].stop
         known = {code for code, first in train.first_position.items() if first < stop}
-        if len(known) < len(train.first_position):  # some occur only after the training range
+        # Some characters first occur after the training range.
+        if len(known) < len(train.first_position):
             in_test = file.unique_chars_in_range(valid.start, valid.stop)
             known |= train.first_position.keys() & in_test
         vocabulary = sorted(known)
@@ -134,7 +135,7 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
 
 
 def _hint_at_token_type(config: Text, file: _TextFile, n_tokens: int) -> str:
-    """Return a hint for the start lines if `data.tokens` is possible but doubtful, else ""."""
+    """Return a hint to print at startup if `data.tokens` seems not to fit the file, else ""."""
     is_by_bytes = config.tokens == "byte" and isinstance(file, MappedTokenFile)
     if is_by_bytes and looks_like_token_ids(file.path):
         return (
@@ -155,7 +156,8 @@ def _open_text_file(config: Text, path: Path, tokenizer: Any) -> _TextFile:
     if config.tokens == "char" or is_compressed(path):
         return ChunkedTextCorpus.read(path, by_character=config.tokens == "char")
     with DecompressingReader(path) as stream:
-        strip_bom(path, stream.read(4))  # fail early, with the path, if it is unreadable
+        # Read a few bytes now, so that an unreadable file fails early with its path in the message.
+        strip_bom(path, stream.read(4))
     return MappedTokenFile(path, path.stat().st_size)
 
 

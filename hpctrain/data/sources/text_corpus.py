@@ -190,9 +190,10 @@ class TokenWindowDataset:
         return tokens_BT
 
     def check_ids(self, tokens: np.ndarray, source: np.ndarray) -> None:
-        """Raise `DataError` if an id lies beyond the vocabulary, which a GPU would not explain.
+        """Raise `DataError` if a token id lies beyond the vocabulary.
 
-        The message names the file that `source` maps.
+        On a GPU, such an id would cause an obscure device-side error. The message names the file
+        behind the memory-mapped array `source`.
         """
         if self.vocabulary_size and (largest := int(tokens.max(initial=0))) >= self.vocabulary_size:
             raise DataError(

@@ -22,12 +22,12 @@ from hpctrain.errors import DataError
 
 _HEADER_BYTES = 1024
 _HEADER_DTYPES = {20240520: "uint16", 20240801: "uint32"}
-"""The ids' type by the first int32 of a file with the header of llm.c and modded-nanogpt."""
+"""Maps the magic number (first int32) of an llm.c or modded-nanogpt file to its token dtype."""
 _CHECKED_BLOCKS = 16
 _MIN_EVIDENCE = 64
-"""The number of ids from which a pattern is not taken for chance."""
+"""The minimum number of ids needed to conclude that a file has another type than configured."""
 _CONTROL_BYTE = re.compile(rb"[\x00-\x08\x0e-\x1a]")
-"""Matches the bytes that no text has."""
+"""Matches control bytes that do not occur in text files."""
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,8 @@ def open_token_id_file(
             f'pattern such as "{path}/*.bin"'
         )
     check_regular_file(path)
-    # A buffer would read a whole block, which has megabytes on a parallel file system.
+    # Open the file unbuffered. A buffered read fetches a whole block, which can be megabytes on a
+    # parallel file system.
     with DecompressingReader(path).wrap_read_errors(), open(path, "rb", buffering=0) as file:
         start = file.read(_HEADER_BYTES)
     if start.startswith(b"\x93NUMPY"):
@@ -128,7 +129,7 @@ def _open_npy_file(path: Path, dtype: str) -> MappedTokenFile:
 
 
 def _check_count_in_header(path: Path, announced: int, count: int) -> None:
-    """Raise `DataError` unless a file with llm.c's header holds as many ids as that says."""
+    """Raise `DataError` unless the number of ids matches the count in the file's llm.c header."""
     if count % 2**32 == announced:  # the header has 32 bits for the count
         return
     without_header = f"tail -c +{_HEADER_BYTES + 1} {path.name}"
@@ -175,18 +176,20 @@ def _check_width(path: Path, wanted: np.dtype, vocabulary_size: int) -> None:
 
 
 def _find_width(sample: bytes, given: int, vocabulary_size: int) -> int:
-    """Return the bytes per id that `sample` evidently has, or else the `given` ones."""
+    """Infer the number of bytes per id from `sample`; return `given` without clear evidence."""
     for width in (8, 4, 2, 1):
         ids_N = _view_as(sample, width)
         if width == given or int(ids_N.max(initial=0)) >= vocabulary_size:
             continue
         if width > given:
-            # Two real ids, read as one, exceed the vocabulary unless the second is (almost) zero.
-            # Padding and a constant pattern fit any width, and are no evidence.
+            # Two narrow ids read as one wide id would exceed the vocabulary unless the second is
+            # almost zero, so valid wide ids are evidence of this width. Zero padding and constant
+            # values fit any width, and do not count.
             is_evident = np.count_nonzero(ids_N) >= _MIN_EVIDENCE and ids_N.min() < ids_N.max()
         else:
-            # A vocabulary that is merely too small leaves most ids valid. Bytes fit every
-            # vocabulary above 256, which therefore says nothing about them.
+            # Choose a narrower width only if most ids are invalid at the given width; a vocabulary
+            # that is merely too small leaves most ids valid. Single bytes fit any vocabulary above
+            # 256, so their fit is no evidence.
             given_N = _view_as(sample, given)
             n_invalid = np.count_nonzero(given_N >= vocabulary_size)
             most_are_invalid = 2 * n_invalid > np.count_nonzero(given_N)
@@ -198,7 +201,10 @@ def _find_width(sample: bytes, given: int, vocabulary_size: int) -> int:
 
 
 def _is_text(sample: bytes) -> bool:
-    """Return True if varied bytes include no control character, as the low bytes of ids would."""
+    """Return True if the bytes look like text: they vary and include no control character.
+
+    In a file of token ids, the low bytes would include control characters.
+    """
     pairs_N = _view_as(sample, 2)
     high_bytes_N = pairs_N >> 8
     is_varied = len(np.unique(pairs_N)) >= _MIN_EVIDENCE and len(np.unique(high_bytes_N)) >= 8

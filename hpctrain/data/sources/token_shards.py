@@ -74,7 +74,8 @@ class TokenShards:
             check_memmap_not_truncated(tokens_N)
             first = self._starts[index]
             piece: Any = tokens_N[start - first : stop - first]
-            # A view inherits the offset of the whole, but the check for truncation needs its own.
+            # A memmap slice inherits its parent's `offset`, but `check_memmap_not_truncated` needs
+            # the offset of the slice itself.
             piece.offset += (start - first) * piece.itemsize
             yield piece
             start = self._starts[index + 1]

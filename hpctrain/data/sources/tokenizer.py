@@ -15,7 +15,7 @@ from hpctrain.data.file_io import DecompressingReader, strip_bom
 from hpctrain.errors import BackendError, DataError
 
 _CHUNK_BYTES = 1 << 20
-"""A tokenizer needs about a hundred times the memory of the text that it is given at once."""
+"""The bytes of text per tokenizer call. A tokenizer needs about 100 times that much memory."""
 
 OFFLINE_ADVICE = (
     "Check the name or folder. For nodes without internet, fill Hugging Face's cache first, with "
