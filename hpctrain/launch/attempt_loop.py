@@ -228,7 +228,10 @@ def render_decide(job: BatchJob, *, launcher_keeps_code: bool) -> list[str]:
 
 
 def render_probe(job: BatchJob, before_probe: Sequence[str]) -> list[str]:
-    """Define `print_healthy_nodes`. A large job tries one launch for all nodes first. Pure."""
+    """Return the bash function `print_healthy_nodes`, which tests the nodes after a failure.
+
+    A large job first tests all nodes in one launch, and tests them separately if that fails. Pure.
+    """
     command = "true"
     if job.gpus_per_node:
         needed = min(job.gpus_per_node, job.ranks_per_node)

@@ -102,7 +102,7 @@ def _quote_build_argument(argument: str) -> str:
     """Protect the commas and quotes in a value, because the builders read --build-arg as CSV."""
     if argument.startswith('"'):  # the user has quoted it
         return argument
-    # `a=1,b=2` remains two arguments, as it is for the builders.
+    # `a=1,b=2` stays two arguments, which is how Apptainer and Singularity read it.
     fields = re.split(r",(?=[a-z_]+=)", argument.replace('"', '""'))
     return ",".join(f'"{field}"' if re.search('[,"]', field) else field for field in fields)
 

@@ -91,7 +91,7 @@ def _paths_in_arguments(argv: Sequence[str], work_dir: Path) -> Iterator[str]:
         option = argument.partition("=")[0] if argument.startswith("-") else previous
         value = re.sub(r"^([\w.+ -]+=)+", "", argument)  # drops `--data=` or `--set=data.root=`
         if option == "--set":
-            with suppress(ConfigError):  # the run itself reports it
+            with suppress(ConfigError):  # the run itself reports an invalid override
                 yield from _strings_in(parse_override_value(value.strip(), option))
         elif option in ("--out", "--resume"):
             yield from _paths_in_config(work_dir / os.path.expanduser(value) / "config.toml")

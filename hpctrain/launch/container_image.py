@@ -34,7 +34,8 @@ _SUMMARY_LABELS = (
     ("MPI version", LABEL_MPI_VERSION),
     ("torch", "org.hpctrain.torch"),
     ("Horovod", "org.hpctrain.horovod"),
-    ("CUDA", "org.hpctrain.cuda"),  # that torch and Horovod were built for; "none" in a CPU image
+    # The CUDA version that torch and Horovod were built for; "none" in a CPU image.
+    ("CUDA", "org.hpctrain.cuda"),
 )
 _COMPATIBLE_LAUNCHERS: dict[str, str] = {
     "openmpi": "mpirun of Open MPI, srun --mpi=pmix",

@@ -93,10 +93,11 @@ def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
     job = get_job_number()
     state = chain.with_name(f"{chain.name}.code.json")
     jobs = _read_jobs(state)
-    # SLURM may requeue the first job of a chain before it gets here.
+    # SLURM may requeue the first job before that job has recorded its archive.
     was_only_requeued = os.environ.get("SLURM_RESTART_COUNT") == str(attempt - 1)
     starts_chain = attempt == 1 or (was_only_requeued and job not in jobs)
-    # A person has submitted the script if it has run before, or if `submit` made another job.
+    # The script was submitted by hand if it has run before, or if `submit` recorded a different job
+    # id.
     if starts_chain and (jobs or not _is_from_submit(submitted, job)):
         name = _freeze_again(submitted).name
     else:
@@ -132,11 +133,12 @@ def _is_from_submit(submitted: Path, job: str) -> bool:
     """Return True unless the first job of a script is known to come from a person's `sbatch`."""
     if created := _read_jobs(submitted.with_suffix(".json")):
         return not job or job in created
-    return submitted.exists()  # the output of --dry-run names an archive that nobody wrote
+    # A script printed by --dry-run names an archive that was never written.
+    return submitted.exists()
 
 
 def _freeze_again(submitted: Path) -> Path:
-    """Freeze the present code in the folders of an earlier archive, and say so."""
+    """Archive the current code with an earlier archive's scripts and configs, and tell the user."""
     try:
         manifest = FrozenCode(str(submitted)).manifest if submitted.exists() else {}
     except ArchiveError as error:
@@ -181,7 +183,8 @@ def _build_archive(folder: Path, program: Sequence[str]) -> bytes:
         for path in (script, os.path.dirname(script)):
             links[path] = os.path.realpath(path)
     code_folders = {root, *map(os.path.dirname, found.sources)}
-    # A configured run has no program, and reads a copy of its configuration.
+    # A job that trains a TOML configuration has no user program, and reads a stored copy of that
+    # configuration.
     configs = select_config_files(program, found.config_candidates, code_folders) if program else []
     checksums = {path: read_checksum(path) for path in configs}
 

@@ -82,7 +82,7 @@ def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[S
         job = _warn(job, f"no {launcher} for {name} is on PATH here: {_REMEDY}")
     elif (launcher_family := detect_mpi_family(program)) not in (family, None):
         job = _refuse_or_warn(job, f"{program} ({launcher_family}) cannot start {name}: {_REMEDY}")
-        family = launcher_family  # it decides the flags
+        family = launcher_family  # the launcher's MPI family determines its flags
 
     keys = {"title": name, "mpi": family, "launcher": launcher, "srun_mpi": plugin or ""}
     setup = _render_search_paths(job, program) if site.scheduler == "pbs" else []
@@ -92,7 +92,7 @@ def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[S
 def _read_image_mpi(site: Site, job: BatchJob) -> str:
     """Return the MPI family in the label of the job's image, or "" if it cannot be read here."""
     image = Path(job.container)
-    if not image.exists():  # `container build` will give it the host's family
+    if not image.exists():  # `container build` will use the host's MPI family for the image
         return parse_mpi_family(query_mpi_library(os.environ)) or ""
     if not shutil.which(site.container):
         return ""
@@ -111,7 +111,8 @@ def _choose_srun_plugin(library: str, family: MpiFamily, env: Mapping[str, str])
         uses_pmix = "libpmix" in pmi_library
     if shutil.which("srun"):
         listing = run_command(["srun", "--mpi=list"], _REMEDY)
-        if "none" in listing.stdout + listing.stderr:  # every real list has this plugin
+        if "none" in listing.stdout + listing.stderr:
+            # A valid listing always includes the plugin "none".
             # The lookup goes by family: Open MPI stands for PMIx, and MPICH for PMI-2. So an MPICH
             # that was built for PMIx asks for Open MPI's plugin.
             return detect_pmi_plugin("openmpi" if uses_pmix else "mpich")

@@ -40,7 +40,7 @@ from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.units import parse_duration_option
 
 _MPI_KEYS = {"mpi", "srun_mpi", "modules", "setup", "container_setup"}
-"""The keys with which a site profile names its MPI, or may load another than the present one."""
+"""The site profile keys that name an MPI library, or that may load a different one."""
 
 
 def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
@@ -71,7 +71,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
     folder = f"runs/{name}.job"
     options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
-    may_track = bool(request.stall) and not request.checkpoints  # only --stall needs to know
+    # Whether the script calls `track` matters only for --stall.
+    may_track = bool(request.stall) and not request.checkpoints
     job = BatchJob(
         **{**options, **request.job_options},
         name=name,

@@ -59,7 +59,7 @@ class SchedulerBashSnippets:
     requeue: Sequence[str]
     """Lines that define `requeue`, which queues the next attempt without the nodes in `chosen`."""
     before_probe: Sequence[str] = ()
-    """Lines that make the scheduler end what is left of a failed attempt."""
+    """Lines that make the scheduler kill the remaining processes of a failed attempt."""
     editable_settings: Sequence[str] = ()
     """Extra variable assignments for the script's section of editable settings."""
     find_preemptible: Sequence[str] = ()

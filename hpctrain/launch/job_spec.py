@@ -117,10 +117,13 @@ class BatchJob(JobResourceOptions):
     counts_all_attempts: bool = True
     """False if attempts that make progress do not count toward `max_attempts`."""
     stall_s: int | None = None
-    """--stall in seconds; 0: off; None: the default, which spares programs without `track`."""
+    """--stall in seconds; 0 is off. None is the default: off for programs without `track`."""
     own_checkpoints: OwnCheckpoints | None = None
     watches_itself: bool = False
-    """True if an explicit --stall is left to `track`, which knows more signs of life."""
+    """True if --stall was given and the script calls `track`, whose watchdog then detects stalls.
+
+    Otherwise the job script has to detect them, and it sees only output and new checkpoints.
+    """
 
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""

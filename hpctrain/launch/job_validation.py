@@ -38,7 +38,8 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
             yield advice
     if missing := run.data.describe_missing_files(environment):
         yield missing
-    # Without a path, a container or the site's setup provides another Python than this one.
+    # If `executable.path` is empty, the job uses the Python of a container or of the site's setup,
+    # whose packages are unknown here.
     if (missing := describe_missing_pillow(run)) and job.executable.path:
         yield missing
 

@@ -72,7 +72,8 @@ def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
     placement = placement.replace("{cpus_per_rank}", str(job.cpus_per_rank))
     variables = {"{nodes}": "$#", "{ranks}": "$ranks", "{ranks_per_node}": "$ranks_per_node"}
     for name, variable in variables.items():
-        # A word with braces stands in single quotes, which must pause for the variable.
+        # `shell_join` single-quotes a word with braces. Close the quotes around the variable, so
+        # that bash expands it.
         placement = placement.replace(name, f"'\"{variable}\"'")
     return [f"launch+=({text})" for text in (placement, shell_join(site.launcher_flags)) if text]
 

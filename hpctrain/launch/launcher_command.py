@@ -148,7 +148,7 @@ def add_accelerate_config(command: LauncherCommand, env: Mapping[str, str]) -> N
 
 
 def _parse_flat_yaml(text: str) -> dict[str, str]:
-    """Return the keys of all levels together, as Accelerate uses them. PyYAML may be missing."""
+    """Parse simple YAML into one flat dictionary, without PyYAML, which may not be installed."""
     config = {}
     without_comments = re.sub(r"(?m)(^| )#.*|^---", "", text)
     for line in without_comments.splitlines():

@@ -127,7 +127,7 @@ def _translate(
 
 
 def _sort_options(command: LauncherCommand, gpus: int) -> tuple[list[str], list[str], list[str]]:
-    """Return the ranks' variables, the logging options, and what cannot be carried over."""
+    """Split a launcher's options into environment variables, logging and unsupported options."""
     env = list(command.env)
     logging = []
     unsupported = []
@@ -206,7 +206,7 @@ def _check_mpi_launcher(request: SubmitRequest, nodes: int, ranks_per_node: int)
     if index is None:
         return
     if index > 0 and not re.fullmatch(_WRAPPERS, Path(request.program[0]).name):
-        return  # it is an argument of the program
+        return  # the launcher's name is only an argument of the program
     if nodes * ranks_per_node != 1:
         raise make_mpi_launcher_error(request, index, nodes)
     warn_user(_KEEP_NOTE.format(Path(request.program[index]).name))

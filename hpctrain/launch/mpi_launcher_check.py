@@ -43,7 +43,7 @@ def _starts_program(previous: str, following: Sequence[str]) -> bool:
     is_between_options = re.fullmatch(r"--\w[\w-]*", previous) and following[0].startswith("-")
     if not is_between_options:
         return True
-    # It may be an option's value, as in `uv run fit --launcher srun --lr 1`.
+    # The name may be an option's value, as in `uv run fit --launcher srun --lr 1`.
     return any(re.fullmatch(rf"-np?|{_PROGRAM}", Path(word).name) for word in following)
 
 

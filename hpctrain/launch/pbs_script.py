@@ -161,7 +161,10 @@ def _render_mpirun_with_hostfile(job: BatchJob, site: Site) -> list[str]:
 
 
 def _render_hostfile(flag: str, suffix: str, *, always: bool) -> list[str]:
-    """Return lines that name the nodes in a file. Unless `always`, it is used only for a subset."""
+    """Return lines that write a host file and pass it to the launcher.
+
+    Unless `always`, the file is passed only when launching on a subset of the allocated nodes.
+    """
     condition = "" if always else "(($# == ${#allocated[@]})) || "
     return [
         f'printf "%s{suffix}\\n" "$@" >"$hostfiles/$1"',

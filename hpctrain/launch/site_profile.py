@@ -24,7 +24,7 @@ from hpctrain.runs.schedulers.base import ResumeMode
 ENV_NAME_PATTERN = r"^[A-Za-z_][A-Za-z0-9_]*$"
 """Names of environment variables that every shell can set."""
 _CONTROL_CATEGORIES = {"Cc", "Zl", "Zp"}
-"""Unicode's categories of control characters and of what separates lines and paragraphs."""
+"""The Unicode categories of control characters, line separators and paragraph separators."""
 _BUILT_IN_SITES_DIR = Path(__file__).resolve().parent / "sites"
 """In the repository a link to jobs/sites."""
 

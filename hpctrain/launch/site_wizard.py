@@ -99,7 +99,8 @@ def autodetect_site_profile(name: str, environment: Mapping[str, str] = os.envir
     family, is_intel = _detect_loaded_mpi(modules)
     scheduler_name = next(key for key, known in SCHEDULERS.items() if known is scheduler)
     keys: dict[str, object] = {"title": name, "scheduler": scheduler_name}
-    if is_intel:  # srun starts it only with I_MPI_PMI_LIBRARY, whose place differs by site
+    if is_intel:
+        # srun starts Intel MPI only with I_MPI_PMI_LIBRARY, whose path differs by site.
         keys |= {"launcher": "mpirun", "mpi": "mpich"}
     else:
         keys |= scheduler.detect_mpi_launcher(family, environment)

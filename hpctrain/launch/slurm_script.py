@@ -219,7 +219,8 @@ def _render_usr1_trap(job: BatchJob, site: Site) -> str:
     It forwards the signal, or creates the STOP file that training watches for.
     """
     relay = "signal_launcher USR1"
-    if job.own_checkpoints:  # "job" in the file tells this stop from `hpctrain stop`
+    if job.own_checkpoints:
+        # The content "job" distinguishes this STOP file from that of `hpctrain stop`.
         relay = '[ ! -e "$out/STOP" ] && echo job >"$out/STOP" && made_stop_file=yes'
     elif _must_stop_ranks_via_file(job, site):
         relay = 'touch "$(current)/STOP" && made_stop_file=yes'

@@ -55,7 +55,7 @@ class SourceSearch:
         self._links: dict[str, str] = {}
         self._n_entries = self._n_bytes = 0
         self._search()
-        # Keep only the folders that lead to a source file or a link, and the links to what is kept.
+        # Keep only the folders that lead to a source file or a link, and the links to kept paths.
         holders = {Path(path).parent for path in (*self.sources, *self._links)}
         above = {str(parent) for folder in holders for parent in (folder, *folder.parents)}
         self.folders = self._searched & above
@@ -68,7 +68,9 @@ class SourceSearch:
     def _search(self) -> None:
         # Folders are sorted by their root's order, their distance from code, and their depth.
         queue = [(order, 0, 0, root) for order, root in enumerate(self._roots)]
-        visited = {PACKAGE_FOLDER}  # it is partly imported before the hooks are installed
+        # Skip hpctrain itself, which is partly imported before the frozen code's import hooks
+        # exist.
+        visited = {PACKAGE_FOLDER}
         while queue:
             order, distance, depth, folder = heapq.heappop(queue)
             if folder in visited:
@@ -80,7 +82,8 @@ class SourceSearch:
             visited.add(folder)
             entries = self._list_folder(folder)
             subfolders = [path for entry in entries if (path := self._visit_entry(entry))]
-            # The subfolders' distance from code, in levels. That of a package is 0.
+            # `distance` counts the levels below the nearest folder with .py files; a package gets
+            # 0.
             distance = 1 if any(map(_is_source, entries)) else distance + 1
             is_crowded = len(subfolders) >= DATA_SUBFOLDERS  # probably the classes of a dataset
             for index, path in enumerate(subfolders):

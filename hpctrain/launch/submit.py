@@ -118,7 +118,7 @@ def store_job(job: BatchJob, site: Site) -> BatchJob:
         job = replace(job, config=str(config))
     if job.code:
         job = replace(job, code=str(freeze_code(Path(job.folder), job.user_argv)))
-    private = bool(job.environment or job.user_argv)  # they may hold passwords
+    private = bool(job.environment or job.user_argv)  # variables and arguments may hold passwords
 
     def script_for(path: str) -> str:
         return render_job_script(replace(job, script=path), site)

@@ -238,7 +238,8 @@ def _write_config_as_toml(config: Mapping[str, Any], options: Mapping[str, Any])
         )
     tree = run.model_dump(exclude_none=True)
     if isinstance(run.exchange, Topk) and "gives" not in run.exchange.model_fields_set:
-        del tree["exchange"]["gives"]  # a run that has begun keeps its own default
+        # Leave the key unset, so that a resumed run keeps the default with which it began.
+        del tree["exchange"]["gives"]
     text = dict_to_toml(tree)
     if '"__main__:' in text:
         raise UsageError(

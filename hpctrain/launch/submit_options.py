@@ -312,7 +312,7 @@ def iter_option_specs(*classes: type) -> Iterator[SubmitOptionSpec]:
     for cls in classes:
         hints = get_type_hints(cls, include_extras=True)
         for member in fields(cls):
-            arguments = get_args(hints[member.name])  # those of Annotated[type, option]
+            arguments = get_args(hints[member.name])  # the arguments of Annotated[type, option]
             if len(arguments) < 2 or not isinstance(arguments[1], CliOption):
                 continue
             value_type, option = arguments[:2]

@@ -208,7 +208,8 @@ def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
 def _count_restarts() -> int:
     """Return the number of this job's earlier attempts, as its job script counts them."""
     with suppress(ValueError):
-        if reports := os.environ.get(REPORTS_ENV):  # its number includes the restarts within a job
+        # The attempt number in this path includes the restarts within a job.
+        if reports := os.environ.get(REPORTS_ENV):
             attempt = int(reports.rpartition("-")[2])  # the name ends in .attempt-N
         else:
             attempt = int(os.environ.get("HPCTRAIN_ATTEMPT", "1"))

@@ -40,7 +40,7 @@ def _list_imports(tree: ast.AST) -> Iterator[str]:
 
 
 def _list_module_files(module: str, roots: list[Path]) -> Iterator[Path]:
-    """Yield where a module and its packages may be, unless it is hpctrain's own."""
+    """Yield the possible source files of a module and its parent packages, except for hpctrain."""
     if module.partition(".")[0] == "hpctrain":
         return
     for root in roots:

@@ -46,7 +46,7 @@ def choose_allreduce_backend(
         return choice, ""
     from hpctrain.transport import horovod_reducer, nccl_reducer
 
-    # Nodes may differ in hardware and software, so every rank decides from the facts of all.
+    # Nodes may differ in hardware and software, so all-gather their capabilities before deciding.
     gpu = ""
     if device.type == "cuda":
         gpu = gpu_assignment.unique_gpu_id(device.index or 0)

@@ -373,10 +373,10 @@ class TwoLevelGpuCollectives(Protocol):
     def exchange_rows(
         self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
     ) -> torch.Tensor:
-        """Run that all-to-all with a given number of rows to and from each group."""
+        """Run an all-to-all across the groups, with a given number of rows to and from each."""
 
     def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
-        """Start `all_gather` across the groups; the result is like that of `start_all_to_all`."""
+        """Start `all_gather` across the groups, and return a function that waits for the result."""
 
     def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
         """All-gather a matrix, and return the rows of all participating ranks in rank order.

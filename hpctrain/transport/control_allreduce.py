@@ -65,7 +65,7 @@ class SummedStepStats:
     piece_weighted_sq: float = 0.0
     """Sum of b |g|² over those micro-batches."""
     steps_profiled: float = 0.0
-    """Number of steps so far whose times a profile has distorted."""
+    """Number of steps so far whose timings the profiler has distorted."""
 
 
 @dataclass

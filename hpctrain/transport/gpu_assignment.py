@@ -93,7 +93,7 @@ def list_gpu_device_files(root: Path = Path("/")) -> list[str]:
     dev = root / "dev"
     if nvidia_files := sorted(path.name for path in dev.glob("nvidia[0-9]*")):
         return nvidia_files
-    if (dev / "kfd").exists():  # AMD's
+    if (dev / "kfd").exists():  # the device file of AMD's GPU driver
         return ["kfd"]
     return sorted(
         f"dri/{vendor.parents[1].name}"
@@ -163,7 +163,10 @@ def assign_gpus_to_ranks(
 
 
 def use_device(device: torch.device) -> AbstractContextManager[object]:
-    """Make a GPU the current device in a `with` block, since a script need not have. Local."""
+    """Make a GPU the current device in a `with` block, since the script may not have set it.
+
+    Local.
+    """
     import torch
 
     return torch.cuda.device(device) if device.type == "cuda" else nullcontext()

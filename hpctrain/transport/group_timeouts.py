@@ -17,7 +17,8 @@ def chosen_timeout_s() -> float | None:
     """Return the default process group's timeout if the user has set one, else None. Local."""
     # A timeout that equals a default of torch is taken as not set by the user.
     timeouts_s = _default_group_timeouts_s()
-    timeouts_s.discard(_GLOO_DEFAULT_S)  # Lightning and the Trainer pass it to NCCL too
+    # Lightning and Hugging Face's Trainer pass Gloo's default timeout to NCCL too.
+    timeouts_s.discard(_GLOO_DEFAULT_S)
     if timeouts_s and dist.get_backend() != "gloo":
         timeouts_s.discard(_NCCL_DEFAULT_S)
     return max(timeouts_s, default=None)

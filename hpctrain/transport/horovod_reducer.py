@@ -63,7 +63,7 @@ class _HorovodState:
     """
 
     ranks: _Ranks = ()
-    """The ranks on which hpctrain started it; empty if hpctrain did not."""
+    """The ranks on which hpctrain started Horovod; empty if hpctrain did not start it."""
     sets: ClassVar[dict[_Ranks, Any]] = {}
     """The registered process sets, keyed by their ranks."""
     dynamic_sets = False
@@ -252,8 +252,8 @@ class HorovodReducer:
 
         self._open = False
         _HorovodState.open_reducers -= 1
-        # One rank's shutdown ends all process sets, of which others may still be summing. With
-        # sets, Horovod therefore runs until the process ends.
+        # A shutdown on one rank ends all process sets, even those that are still all-reducing. With
+        # process sets, Horovod therefore runs until the process ends.
         if not _HorovodState.sets:
             _shutdown_horovod_if_unused(self._hvd)
 
@@ -474,7 +474,7 @@ def _import_matching_horovod() -> ModuleType:
     from hpctrain.transport.mpi import MPI
 
     hvd = _import_horovod()
-    # Through Horovod's extension, the name resolves to the MPI library that it was linked with.
+    # Looked up through Horovod's extension, the function comes from the MPI that Horovod links.
     version = ctypes.create_string_buffer(_MAX_VERSION_BYTES)
     extension = ctypes.CDLL(hvd.mpi_ops.mpi_lib.__file__)
     extension.MPI_Get_library_version(version, ctypes.byref(ctypes.c_int()))

@@ -93,7 +93,7 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
         slurm_rank = _env_int(env, "SLURM_PROCID")
         slurm_size = _env_int(env, "SLURM_STEP_NUM_TASKS")
         if slurm_rank == rank and slurm_size == size:
-            title = "srun"  # whose PMI plugins set the variables of MPICH and PALS
+            title = "srun"  # srun's PMI plugins also set the variables of MPICH and PALS
         elif "FLUX_TASK_RANK" in env:
             title = "flux run"
         launch_id = next((env[name] for name in _LAUNCH_ID_ENVS if name in env), "")
@@ -132,7 +132,8 @@ def check_launcher_matches_mpi(launch: LauncherInfo, mpi_size: int, library: str
     if mpi_size != 1 or launch.size is None or launch.size == 1:
         return
     name = library.strip().partition("\n")[0]  # MPICH adds kilobytes of compiler flags
-    family = "slurm" if launch.title == "srun" else launch.family  # its plugins set PMI's variables
+    # srun's plugins set the PMI variables, so `launch.family` may name another launcher.
+    family = "slurm" if launch.title == "srun" else launch.family
     raise BackendError(
         f"{launch.title} started {launch.size} processes, but the MPI library of this Python sees "
         f"1 rank, so each process would train alone (this is launcher rank {launch.rank} on "

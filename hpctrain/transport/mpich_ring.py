@@ -1,9 +1,10 @@
 """Choose the ring all-reduce under MPI libraries other than Open MPI, such as MPICH and Intel MPI.
 
 The MPI backend uses `ring_allreduce.py`, which needs nothing from the library. Horovod calls
-MPI_Allreduce, so its ring is a setting of the library, which only HPCTRAIN_RING=always makes.
-The library reads it in MPI_Init, before it is known whether a run resumes that began without it.
-MPICH's setting also applies to the smallest sums, which then take two steps per rank.
+MPI_Allreduce, so it gets a ring only through a setting of the library. hpctrain makes that setting
+only with HPCTRAIN_RING=always, for two reasons. The library reads it in MPI_Init, before hpctrain
+knows whether it is resuming a run that began without the ring. And MPICH applies it to the smallest
+all-reduces too, which then take two steps per rank.
 
 The algorithm determines the rounding of sums, so checkpoints store the choice.
 """
@@ -63,7 +64,7 @@ class MpichRing:
         self.is_fixed = any(is_fixed for _, is_fixed in choices)
 
     def applies(self, n_nodes: int) -> bool:
-        """Return True if hpctrain's ring does the large sums of ranks on so many nodes."""
+        """Return True if large all-reduces over `n_nodes` nodes use hpctrain's own ring."""
         return self.mode == "always" or (self.mode == "auto" and n_nodes > 1)
 
     def describe(self, is_ring: bool) -> str:
@@ -80,7 +81,8 @@ class MpichRing:
         if self.is_fixed:
             return self.mode == saved_mode
         self.mode = saved_mode
-        return saved_mode != "always"  # it is too late for the library's setting
+        # "always" also needs the library's own ring, which cannot be set after MPI_Init.
+        return saved_mode != "always"
 
 
 def _library_ring_variables(title: str) -> dict[str, str]:
@@ -95,7 +97,8 @@ def _library_ring_variables(title: str) -> dict[str, str]:
         algorithm = "tsp_ring"
     else:
         return {}
-    # Of these versions, all have a ring for the non-blocking all-reduce, which "nb" calls.
+    # These versions have a ring for the non-blocking all-reduce, and "nb" makes MPI_Allreduce use
+    # it.
     return {
         "MPIR_CVAR_ALLREDUCE_INTRA_ALGORITHM": "nb",
         "MPIR_CVAR_IALLREDUCE_INTRA_ALGORITHM": algorithm,

@@ -37,7 +37,7 @@ _RankGroups = Sequence[Sequence[int]]
 FOREIGN_GROUP = "taken"
 """Status of a default process group that hpctrain did not create for these ranks."""
 _RENDEZVOUS_TIMEOUT_S = 1800.0
-# Older releases of torch know the second name only, newer ones warn of it.
+# Older releases of torch have only the second name of each pair, and newer ones deprecate it.
 _reduce_scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
 _all_gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
 

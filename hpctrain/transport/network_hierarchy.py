@@ -28,7 +28,7 @@ from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
 from hpctrain.transport.topology import Topology, labels_to_dense_ids
 
 if TYPE_CHECKING:
-    from hpctrain.transport.communicator import Communicator  # which loads NumPy
+    from hpctrain.transport.communicator import Communicator  # importing it loads NumPy
 
 _RuleOrGroups = str | Sequence[Sequence[int]]
 """A value of `topology.groups`: a rule such as "nodes:4", or the ranks of each group."""
@@ -39,9 +39,12 @@ _NODE_ENV = "SLURMD_NODENAME"
 _POSITIVE_INTEGER = r"0*[1-9]\d{0,8}"
 
 MERGE_FROM_NODES = 16
-"""In a smaller job, merging would often leave one group, and thus no slice leaders."""
+"""The fewest nodes at which "auto" merges small switches; fewer would often form a single group."""
 MIN_GROUP_NODES = 4
-"""The nodes of a group share one more residual of top-k, so each holds about a quarter at most."""
+"""The fewest nodes in a merged group.
+
+With top-k, a group's nodes share one extra residual, so each holds at most about a quarter of it.
+"""
 GROUPS_CHECKSUM_KEY = "groups_checksum"
 _MERGES_KEY = "merges_groups"
 _TOPK_ONLY_KEY = "gives"
@@ -211,7 +214,7 @@ def check_rank_groups_config(groups: _RuleOrGroups, scopes: Sequence[str] = ()) 
         n_listed = sum(len(ranks) for ranks in groups)
         parse_rank_groups(groups, size=max(1, n_listed))  # every job has a rank 0
     elif groups not in ("numa", "switch"):
-        # Those two need the real hardware. Every other valid rule works for a job of one rank.
+        # "numa" and "switch" need the real hardware. Every other valid rule works for one rank.
         smallest_job = HardwareHierarchy.from_node_and_rank_counts(nodes=1, ranks_per_node=1)
         smallest_job.group_ranks(groups)
 
@@ -329,12 +332,15 @@ class HardwareHierarchy:
         return labels_to_dense_ids(paths)
 
     def _merge_small_switches(self) -> tuple[int, ...]:
-        """Return each rank's group of whole neighboring switches, of at least `MIN_GROUP_NODES`."""
+        """Merge adjacent switches into groups, and return each rank's group number.
+
+        Each merged group has at least `MIN_GROUP_NODES` nodes.
+        """
         paths = self.switches.paths
         assert paths is not None
         nodes_left = self.topology.n_nodes
         nodes_below = Counter(paths[ranks[0]] for ranks in self.topology.ranks_by_node)
-        # If no two nodes share an uplink, leaders save nothing, and the exchange stays flat.
+        # If every node has its own switch, summing within groups saves no uplink traffic.
         if nodes_left < MERGE_FROM_NODES or len(nodes_below) == nodes_left:
             return labels_to_dense_ids(paths)
 
@@ -375,14 +381,15 @@ class RankGroupResolver:
 
     @property
     def counters(self) -> dict[str, bool]:
-        """What a method adds to its checkpoint for `resumed_from`."""
+        """The entries that a training method saves in its checkpoint, and `resumed_from` reads."""
         return {_MERGES_KEY: True} if self.groups == "auto" else {}
 
     def resumed_from(self, counters: Mapping[str, object]) -> RankGroupResolver:
-        """Return the resolver for a method that has saved these counters: usually this one. Local.
+        """Return the resolver for a run that resumes with these counters: usually this one. Local.
 
-        Release 0.7.0 merged no switches, and its runs keep their groups. Only top-k can tell that
-        it has moved to other switches, and only its memory depends on merging them.
+        Release 0.7.0 did not merge small switches, and its runs keep their unmerged groups. The
+        exception is a top-k run that has moved to other switches: only top-k's checkpoints reveal
+        such a move, and only top-k saves memory by merging.
         """
         if self.groups != "auto" or _MERGES_KEY in counters or not self._hierarchy.knows_switches:
             return self

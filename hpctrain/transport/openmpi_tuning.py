@@ -76,7 +76,7 @@ class OpenMpiTuning:
 
 
 def _ring_thresholds(*, always: bool) -> dict[int, int]:
-    """Return {ranks: bytes}: with at least so many ranks, the ring is used from so many bytes."""
+    """Map each minimum number of ranks to the smallest message, in bytes, that uses the ring."""
     thresholds = {2: RING_FROM_BYTES}
     if always:
         return thresholds
@@ -181,7 +181,7 @@ def choose_mca_params(
     if major == "5":
         common |= _no_one_sided_params(environ, conf_files)
 
-    # A site that has tuned any collective knows its network, so even "always" gives way.
+    # The site's own tuning of any collective takes precedence, even over HPCTRAIN_RING=always.
     site_settings = _describe_site_collectives(environ, conf_files)
     if site_settings:
         return OpenMpiTuning({}, common, f"as the site set it ({title}: {site_settings})")
@@ -201,7 +201,7 @@ def choose_mca_params(
     always = ring == "always"
     files = {"OMPI_MCA_coll_tuned_dynamic_rules_filename": coll_tuned_rules_file(always=always)}
     variables = {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | common
-    if uses_han:  # it would keep all-reduces between nodes away from `tuned`
+    if uses_han:  # by default, `han` keeps all-reduces between nodes away from `tuned`
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file(always=always)
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
     threshold = RING_DESCRIPTION
@@ -403,9 +403,9 @@ def _shm_dir_params(
 def _no_one_sided_params(environ: Mapping[str, str], conf_files: Sequence[Path]) -> dict[str, str]:
     """Return the variables that disable Open MPI 5's unused inter-node one-sided components.
 
-    hpctrain's windows live in shared memory. Where UCX does not work it prints an error for each of
-    them although nothing is wrong; libfabric sleeps for a second while it looks for its devices.
-    Two-sided messages over libfabric are the affair of another component.
+    hpctrain's MPI windows use only shared memory. Where UCX does not work, it prints a harmless
+    error for each window, and libfabric sleeps for a second while it looks for devices. Two-sided
+    messages over libfabric use another component, and are not affected.
     """
     unused = {"osc": "^ucx", "btl": "^ofi"}
     return {

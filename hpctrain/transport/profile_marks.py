@@ -1,4 +1,4 @@
-"""Tells the code of a step that `hpctrain profile` is at work.
+"""Process-wide state that tells the training step whether `hpctrain profile` is recording.
 
 `hpctrain.profiling` sets these values, so read them through the module. They belong to the process,
 as torch's profiler does.
@@ -18,7 +18,7 @@ mark: Callable[[str], AbstractContextManager[object]] = nullcontext
 """Names a `with` block in the trace while this rank records one, and otherwise does nothing."""
 
 distorts_times = False
-"""True while any rank records a profile, so that measured times must decide nothing.
+"""True while any rank records a profile, during which no decision may rely on measured times.
 
 Ranks may see it change at different steps, so a decision of all ranks has to all-reduce it.
 """

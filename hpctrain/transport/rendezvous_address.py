@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.transport.openmpi_tuning import find_virtual_bridges
 
-if TYPE_CHECKING:  # it loads NumPy, which `hpctrain run` does not need
+if TYPE_CHECKING:  # the import loads NumPy, which `hpctrain run` does not need
     from hpctrain.transport.communicator import Communicator
 
 HOST_ENV = "HPCTRAIN_HOST"
@@ -42,7 +42,7 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
         endpoint = (own_hostname_and_ips(), server.getsockname()[1]) if server else None
         addresses, port = comm.broadcast_json(endpoint)
         leader = topology.ranks_on_node(topology.node_of[comm.rank])[0]
-        # The first rank of each node probes for it. Rank 0's own node needs no probe.
+        # The first rank of each node tests the addresses. Rank 0's own node needs no test.
         working = LOCALHOST if leader == 0 else ""
         if comm.rank == leader and leader != 0:
             working = next((address for address in addresses if _can_connect(address, port)), "")
@@ -72,7 +72,7 @@ def _interface_addresses() -> dict[str, str]:
     addresses = {}
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, name in socket.if_nameindex():
-            with suppress(OSError):  # it has no address
+            with suppress(OSError):  # the interface has no IPv4 address
                 reply = fcntl.ioctl(sock, _SIOCGIFADDR, struct.pack("256s", name.encode()))
                 addresses[name] = socket.inet_ntoa(reply[20:24])  # sin_addr in struct ifreq
     return addresses

@@ -32,7 +32,7 @@ _STAGED_ELEMENTS = 1 << 24
 """The length of the blocks in which a GPU vector passes through pinned host memory."""
 _RENDEZVOUS_TIMEOUT_S = 1800.0
 _WATCHDOG_LEAD_S = 60.0
-"""Time by which the watchdog acts before NCCL, which would end the process by SIGABRT."""
+"""NCCL's timeout is extended by this much, so that the watchdog acts before NCCL raises SIGABRT."""
 
 
 def stage_on_host(vector_N: Tensor) -> Iterator[Tensor]:
@@ -67,7 +67,7 @@ class TensorCollectives:
                 self.comm.broadcast(tensor_as_uint8(block), root)
 
     def all_gather(self, pieces: Sequence[tuple[int, Tensor]]) -> None:
-        """Overwrite the vector of each (owner, vector) pair with that rank's. Collective."""
+        """Broadcast the vector of each (owner, vector) pair from its owner. Collective."""
         comm = self.comm
         handles = []
         for owner, vector_N in pieces:
@@ -167,10 +167,10 @@ class NcclCollectives(TensorCollectives):
         with torch.cuda.device(self._device):
             torch.cuda.synchronize(self._device)
             self.comm.barrier()
-            # Before torch 2.7, the destructor shuts it down.
+            # Before torch 2.7, the process group's destructor shuts it down.
             if not self._is_borrowed and hasattr(self._group, "shutdown"):
                 self._group.shutdown()
-            self.comm.barrier()  # the first rank serves the store
+            self.comm.barrier()  # rank 0 must serve the TCP store until all ranks are done
             self._group = None
 
     def _agree_on_group(self) -> bool:
@@ -300,7 +300,7 @@ def _connects(group: dist.ProcessGroup | None, comm: Communicator) -> bool:
     if group is not None and group.rank() == comm.rank:
         members = _list_members(group)
     fits = len(members) == comm.size and "nccl" in dist.get_backend_config(group)
-    # Groups of one kind are disjoint, so the first member tells them apart.
+    # The ranks may hold different, disjoint groups. Equal first members prove that it is one group.
     first_member = members[0] if fits else None
     first_members = set(comm.allgather_json(first_member))
     return fits and len(first_members) == 1

@@ -97,7 +97,7 @@ class Topology:
         return Topology.from_node_labels([self.node_of[rank] for rank in ranks], hosts)
 
     def with_simulated_nodes(self, n_nodes: int) -> Topology:
-        """Divide the ranks of one machine evenly into nodes, of which none exceeds the first.
+        """Divide one machine's ranks evenly into simulated nodes; no node has more than the first.
 
         Raises:
             ConfigError: The ranks are on several machines, or fewer than the nodes.

@@ -1,4 +1,4 @@
-"""Tells the writes of a save from those of logs that have no log's name."""
+"""Distinguishes checkpoint writes from writes to logs that cannot be recognized by their names."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from hpctrain.launch.own_checkpoints.integrity import TENSOR_SUFFIXES, is_archiv
 from hpctrain.launch.own_checkpoints.listing import TEMPORARY_SUFFIXES
 
 _MAX_LOG_GROWTH_BYTES = 65_536
-"""A save's file also begins small, but grows by more than this between two looks."""
+"""A file that grows by more than this between two polls is not treated as a log."""
 
 
 @dataclass
@@ -29,18 +29,18 @@ class WriteActivity:
     def __init__(self) -> None:
         self._groups: dict[str, dict[str, _File]] = {}
         self._saved_s = -math.inf
-        """When something changed that cannot be a log."""
+        """The time of the last change that cannot have been a write to a log."""
 
     @property
     def written_s(self) -> float:
-        """When anything but a log was last seen to change."""
+        """The time at which a file other than a log was last seen to change."""
         files = (file for group in self._groups.values() for file in group.values())
         return max([self._saved_s, *(file.seen_s for file in files if not file.is_log)])
 
     def note(
         self, group: str, files: dict[str, os.stat_result], small_bytes: float, now_s: float
     ) -> bool:
-        """Compare a group's files with the last look; return True if more than logs changed."""
+        """Compare a group's files with the previous poll; return True if a non-log file changed."""
         before = self._groups.get(group, {})
         after = {}
         small = []

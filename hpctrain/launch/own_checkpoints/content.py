@@ -1,4 +1,7 @@
-"""Tells a match that only has new times from one with new content, by reading samples of it."""
+"""Samples a checkpoint's bytes to tell new content from a mere change of timestamps.
+
+A "match" is a file or folder that matches the pattern of `--checkpoints`.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +27,12 @@ def sample_checksums(match: Checkpoint, old: Entry) -> dict[str, int]:
         listed = match.files[path]
         if not listed.st_size:
             if name in old.checksums:
-                checksums[name] = 0  # it has lost its content
+                checksums[name] = 0  # the file had content before, and is now empty
             continue
         with suppress(FileNotFoundError, PermissionError):
             checksum = _sample_file(path, listed.st_size)
-            # A write since the listing must still look new to the next poll.
+            # Skip a file that was written after the listing, so that the next poll still detects
+            # its new content.
             if os.stat(path).st_mtime_ns == listed.st_mtime_ns:
                 checksums[name] = checksum
     return checksums
@@ -52,11 +56,12 @@ def is_touched(match: Checkpoint, old: Entry, new: Entry) -> bool:
 
 
 def has_same_content(match: Checkpoint, old: Entry, new: Entry) -> bool:
-    """Return True if the checksums are equal, and cover enough to need no other sign. Local."""
+    """Return True if the sampled checksums prove that a match's content is unchanged. Local."""
     if not old.checksums or old.n_large != new.n_large or len(match.files) > _MAX_FILES:
         return False
     has_same_checksums = old.checksums.items() <= new.checksums.items()  # a subset
-    # Samples can miss the trained part of a frozen model, but an archive ends with its checksums.
+    # In a large file, the samples can miss the few trained weights of a mostly frozen model. A zip
+    # file is safe, because its sampled end holds the checksums of all members.
     return has_same_checksums and all(
         file.st_size <= _N_BLOCKS * _BLOCK_BYTES or zipfile.is_zipfile(path)
         for path, file in match.files.items()

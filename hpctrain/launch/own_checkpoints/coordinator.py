@@ -1,4 +1,7 @@
-"""Leads an attempt from rank 0, which alone reads the checkpoints and writes the run folder."""
+"""Supervises from rank 0 one launch (attempt) of a program that writes its own checkpoints.
+
+Only rank 0 reads the checkpoints and writes the run folder.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ _PAUSE_PER_SCAN_TIME = 20
 _MIN_GRACE_S = 1
 """Even at the time limit, the program gets this long after its signal or its first failure."""
 _LAST_CHANCE_S = 1.0
-"""At the end of the wait for quiet, any moment without an unfinished file will do."""
+"""In the last second of waiting for a pause between saves, only a truncated file delays a stop."""
 
 
 @dataclass
@@ -186,7 +189,8 @@ class SupervisedAttempt:
                 if message:  # an exit code other than 0
                     watcher.ended_s = min(watcher.ended_s, time.time() - SIGNAL_SPREAD_S)
                     if check_s < math.inf and errors.EXIT_STOPPED in codes.values():
-                        message = errors.EXIT_STOPPED  # its peers have got a signal before it
+                        # This rank has failed only because its peers got the stop signal first.
+                        message = errors.EXIT_STOPPED
                 codes[link] = message
                 if message not in _STATES and failed_s == math.inf:
                     log.warning("a rank has failed with %d, so the attempt ends", message)
@@ -198,7 +202,8 @@ class SupervisedAttempt:
                 self._announce_stop(reason)
                 due_s = min(now_s + self.lead_s / 2, end_s)
                 quiet_end_s = stop_times.choose_quiet_end_s(self.lead_s, now_s, end_s)
-                check_s = now_s + SIGNAL_SPREAD_S  # a scheduler's own signal must not be repeated
+                # Wait in case the scheduler signals the program itself.
+                check_s = now_s + SIGNAL_SPREAD_S
             if now_s >= check_s:
                 if _may_signal(watcher, quiet_end_s - now_s, due_s - now_s):
                     was_quiet = time.time() - watcher.written_s >= QUIET_S
@@ -218,7 +223,8 @@ class SupervisedAttempt:
                 break
         watcher.has_exited_cleanly = was_quiet and n_clean == len(links)
         if failures := set(codes.values()) - set(_STATES):
-            # The loss of a peer only follows from another failure, and a signal explains most.
+            # Losing a peer is only a consequence of another failure. Of the other codes, take the
+            # highest, since a death by signal (above 128) is the likeliest cause.
             return max(failures - {errors.EXIT_PROCESS_LOST}, default=errors.EXIT_PROCESS_LOST)
         # The attempt is complete (0) only if every rank is. Otherwise it has stopped (75).
         return max(codes.get(link, errors.EXIT_STOPPED) for link in links)
@@ -256,7 +262,10 @@ class SupervisedAttempt:
 
 
 def _may_signal(watcher: SaveWatcher, quiet_left_s: float, left_s: float) -> bool:
-    """Return True between two saves, since most programs die of the signal, or if time is up."""
+    """Return True if the stop signal may be sent now: between two saves, or when time is up.
+
+    Most programs die of the signal, which would leave a running save incomplete.
+    """
     quiet_s = QUIET_S if quiet_left_s > _LAST_CHANCE_S else 0
     with suppress(OSError):  # the program removes old checkpoints meanwhile
         # Opening many files takes time, in which the next save may begin.
@@ -270,7 +279,7 @@ def _may_signal(watcher: SaveWatcher, quiet_left_s: float, left_s: float) -> boo
 
 
 def _is_saving(watcher: SaveWatcher) -> bool:
-    """Return True if a kill would tear a checkpoint, which may be the only one."""
+    """Return True if killing the program now would truncate a checkpoint, perhaps the only one."""
     with suppress(OSError):
         watcher.poll()
         return time.time() - watcher.written_s < QUIET_S and watcher.has_cut_file()

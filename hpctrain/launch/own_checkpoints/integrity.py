@@ -1,4 +1,8 @@
-"""Detects checkpoints whose writing was cut short. It unpickles nothing."""
+"""Detects checkpoints whose writing was cut short. It unpickles nothing.
+
+A "match" is a file or folder that matches `--checkpoints`, and a "save" is the list of matches that
+form one checkpoint. A save is "outlived" if the program kept running after writing it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ _MEGATRON_MARKER = "latest_checkpointed_iteration.txt"
 
 
 def describe_damage(save: Save, record: SaveRecord) -> str:
-    """Return what proves that a save is torn, or "". Local."""
+    """Return the evidence that a save is incomplete, or "" if there is none. Local."""
     if not any(file.st_size for match in save for file in match.files.values()):
         return "it is empty"
     if path := find_cut_file(save, record):
@@ -49,7 +53,7 @@ def find_cut_file(save: Save, record: SaveRecord) -> Path | None:
 
 
 def is_archive(path: str) -> bool:
-    """Return True if a file begins like one of `torch.save`. Local."""
+    """Return True if a file has the zip signature, as the files of `torch.save` do. Local."""
     with suppress(OSError), open(path, "rb") as file:
         return file.read(len(_ZIP_MAGIC)) == _ZIP_MAGIC
     return False
@@ -65,8 +69,8 @@ def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save])
         return ""
     first, second = map(_count_large_files, same_world_size[:2])
     present = Counter(name for name, size in _list_sizes(save) if size)
-    # Expect the names that both saves have. Some formats have another number of chunks each time,
-    # and then one file is enough.
+    # Expect the file names that both earlier saves have. Some formats write a varying number of
+    # chunks, so if the two counts differ, one file of that name is enough.
     expected = {name: first[name] if first[name] == second[name] else 1 for name in first & second}
     if missing := Counter(expected) - present:
         return f"it lacks {min(missing)}, which the saves before it have"
@@ -87,10 +91,11 @@ def describe_missing(save: Save, predecessors: list[Save]) -> str:
 
 
 def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
-    """Say that a folder has large files of two saves, or has lost some, or return "". Local."""
+    """Describe a checkpoint folder that was only partly overwritten, or return "". Local."""
     if entry.kind != FOLDER_KIND or entry.is_outlived or entry.n_large > entry.outlived_n_large:
         return ""
-    first_ns, last_ns = entry.outlived_ns  # another node's clock may be behind them
+    # Any time outside this range counts as new, since the writer's clock may be behind.
+    first_ns, last_ns = entry.outlived_ns
     n_new = sum(not first_ns <= f.st_mtime_ns <= last_ns for f in match.large_files.values())
     if n_new < entry.outlived_n_large:
         return f"only {n_new} of its {entry.outlived_n_large} large files were written again"
@@ -114,7 +119,7 @@ def _is_marked_complete(match: Checkpoint) -> bool:
 
 
 def _name_file(path: str, match: Checkpoint) -> str:
-    """Return the name that a file has in every save of its series."""
+    """Return a file's name with its numbers masked, so that it is the same in every save."""
     within_folder = path[len(match.path) + 1 :]  # empty if the match is a file
     return mask_numbers(within_folder or os.path.basename(path))
 
@@ -156,24 +161,26 @@ def _may_be_empty(path: str, match: Checkpoint, save: Save, record: SaveRecord) 
         kinds = {record[other_match].kind for other_match in other_save}
         if other_save != save and entry.kind in kinds:
             others.append(other_save)
-    # The oldest counts too, because a full disk empties the same file in many saves.
+    # Compare with the oldest save too, since a full disk leaves the same file empty in many saves.
     oldest_and_latest = others[:1] + others[-3:]
     comparable = [filled for filled in map(list_has_content, oldest_and_latest) if filled]
     if comparable:
-        # Each of them must have such an empty file too, and no more filled ones than this save.
+        # Each compared save must also have an empty file of this name, and no more non-empty ones
+        # than this save.
         return all(False in filled and filled.count(True) <= n_filled for filled in comparable)
     if record.has_failed and match.path == record.resumed:
         return _is_marked_complete(match)
     times = [(record[s[0]].attempt, record[s[0]].content_ns) for s in others]
     if not n_filled and any(time > (entry.attempt, entry.content_ns) for time in times):
         return True  # the program has gone on to the next save
-    # Without another save to compare, it must be as large as one that the program has outlived.
+    # With no other save to compare, require a completion marker, or as many large files as an
+    # outlived save had.
     n_large = max(other.outlived_n_large for other in record.entries.values())
     return _is_marked_complete(match) or (not n_filled and 0 < n_large <= entry.n_large)
 
 
 def _count_files(save: Save, within_s: float) -> Counter[str]:
-    """Count a save's files by name, without those that came that long after the large ones."""
+    """Count a save's files by name, except those written over `within_s` after its large files."""
     files = [file for match in save for file in match.files.values()]
     limit = LARGE_SHARE * max((file.st_size for file in files), default=0)
     saved_s = max((file.st_mtime for file in files if file.st_size >= limit), default=0)
@@ -184,7 +191,7 @@ def _count_files(save: Save, within_s: float) -> Counter[str]:
                 name = mask_numbers(path.removeprefix(f"{match.path}/"))
                 counts[name] += 1
                 if file.st_size > 0:
-                    # Counted separately, so that an empty file lacks something too.
+                    # Content is counted separately, so that an empty file is reported too.
                     counts[f"{name}'s content"] += 1
     return counts
 

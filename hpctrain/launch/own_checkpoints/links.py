@@ -17,7 +17,7 @@ _TIMEOUT_S = 120.0
 def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
     """Return rank 0's links to all other ranks, or another rank's link to rank 0. Collective.
 
-    `env` has torchrun's variables. Their port is free again before any program starts.
+    `env` has torchrun's variables. MASTER_PORT is free again before any program starts.
     """
     port = int(env["MASTER_PORT"])
     size = int(env["WORLD_SIZE"])

@@ -1,4 +1,4 @@
-"""Lists the matches of a pattern, and reads their files and the counters in their names."""
+"""Lists the files and folders that match `--checkpoints`, and parses their steps or epochs."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ _BARE_NUMBER = re.compile(r"(?:(?<![a-z\d=])|ckpt|checkpoint|model)(\d{1,9})(?![
 
 
 class Position(NamedTuple):
-    """What a name says about the training's progress."""
+    """The training progress, such as a step or an epoch, parsed from a checkpoint's name."""
 
     unit: str = ""
-    """What the numbers count, or "" if there are none. Only numbers of one unit are comparable."""
+    """The numbers' unit, such as "step", or "" without numbers. Units cannot be mixed."""
     numbers: tuple[int, ...] = ()
     others: tuple[int, ...] = ()
     """The numbers that follow, which may be a finer counter or the index of a shard."""
@@ -51,7 +51,7 @@ class Checkpoint:
 
     @cached_property
     def files(self) -> dict[str, os.stat_result]:
-        """The same without temporary files, which show a save in progress but are never loaded."""
+        """`all_files` without the temporary files of a running save, which are never loaded."""
         return {
             path: file
             for path, file in self.all_files.items()
@@ -65,13 +65,13 @@ class Checkpoint:
 
     @cached_property
     def saved_ns(self) -> int:
-        """The time of the large files, since a small result may be added much later."""
+        """The newest modification time of the large files; small files may be added much later."""
         files = self.large_files or self.all_files or stat_files([self.path])
         return max((file.st_mtime_ns for file in files.values()), default=0)
 
     @property
     def open_parts(self) -> list[str]:
-        """The parts of the path that the pattern does not spell out."""
+        """The components of the path that were matched by a wildcard."""
         return [part for part in self.path.split("/") if part not in self.pattern.parts]
 
     @cached_property
@@ -85,7 +85,8 @@ class Checkpoint:
             for constant in _BARE_NUMBER.findall(pattern_without_ranges):
                 if constant in numbers:  # as in vit_b_16_*.pt
                     numbers.remove(constant)
-            # Several numbers may be a date, and that of an enclosing folder a job's id.
+            # Several numbers in a name may be a date, and a number in an enclosing folder's name
+            # may be a job id. Neither is a counter.
             may_count = self.path.endswith(part) or re.search("checkpoint|ckpt", name)
             if len(numbers) == 1 and may_count:
                 return Position("number", (int(numbers[0]),))

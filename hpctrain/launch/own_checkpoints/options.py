@@ -12,7 +12,7 @@ PLACEHOLDER = "{checkpoint}"
 JOB_STOP = b"job\n"
 """The content of a STOP file that a SLURM job script has written."""
 TOTAL_ATTEMPTS_FACTOR = 10
-"""By default, all attempts together may be this many times those without progress."""
+"""By default, the limit on all attempts is this multiple of the limit on those without progress."""
 _QUOTED_OVERRIDE = re.compile(r"""(?<!\S)[+\w][+\w.@/]*=(['"])[^'"]*\{checkpoint\}[^'"]*\1(?!\S)""")
 """Hydra parses the value of `key='...'` itself, and needs the quotes if a path has `=` in it."""
 _STOP_SIGNALS = ("TERM", "INT", "HUP", "USR1", "USR2")

@@ -39,7 +39,7 @@ _PR_SET_PDEATHSIG = 1
 
 
 def send(link: Connection, message: object) -> None:
-    """Send a message as JSON. The loss of the other side shows in `receive`. Local."""
+    """Send a message as JSON. A broken connection is ignored here; `receive` reports it. Local."""
     with suppress(OSError):
         link.send_bytes(json.dumps(message).encode())
 
@@ -84,7 +84,7 @@ def _start_child(argv: list[str], stop_signal: str) -> subprocess.Popen[bytes]:
     def die_with_parent() -> None:
         if prctl:
             prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-        if os.getppid() != parent:  # it has died before prctl took effect
+        if os.getppid() != parent:  # the parent has died before prctl took effect
             os._exit(errors.EXIT_PROCESS_LOST)
 
     env = {**os.environ, STOP_SIGNAL_ENV: stop_signal}
@@ -100,13 +100,14 @@ class _Program:
     stop_signal: int
     is_launcher: bool
     trainers: list[int] = field(default_factory=list)
-    """They are remembered, because a preemption kills their wrapper while they save."""
+    """The trainers' process ids, kept because a preemption kills their wrapper while they save."""
 
     def find_trainers(self) -> None:
         if self.child.poll() is not None:
             return
         pid = self.child.pid
-        # A torchrun that has stayed in the command would kill its ranks while they save.
+        # If the command is a launcher such as torchrun, signal its children instead. The launcher
+        # would kill them while they save.
         roots = tree.list_children(pid) if self.is_launcher else [pid]
         found = [
             handler for root in roots for handler in tree.find_handlers(root, self.stop_signal)
@@ -162,14 +163,16 @@ def _watch_program(
         if program.has_trainers() and is_stopping:
             wrapper_end_s = now_s + _WRAPPER_GRACE_S
             continue
-        if now_s > wrapper_end_s:  # what has ended was only a helper, or its wrapper goes on
+        if now_s > wrapper_end_s:
+            # The signaled processes have ended, but they may have been mere helpers, or their
+            # wrapper may keep running. So signal all remaining processes.
             program.signal_everything(program.stop_signal)
             wrapper_end_s = math.inf
 
         if not has_reported and (code := program.child.poll()) is not None:
             time.sleep(SIGNAL_SPREAD_S)
             if stop.is_signaled and not is_stopping:
-                continue  # its trainers may still be saving
+                continue  # the wrapper has exited, but its trainers may still be saving
             if was_signaled and code == errors.EXIT_COMPLETE:
                 send(link, CLEAN_EXIT)
             # A rank also fails because its peers have died of the signal.

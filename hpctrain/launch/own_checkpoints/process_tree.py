@@ -16,7 +16,7 @@ from pathlib import Path
 
 SHELLS = r"(ba|da|k|z)?sh"
 _LOADER_WORKER = "pt_data_worker"
-"""The name of a DataLoader's worker, whose handler only ends it."""
+"""The process name of a DataLoader worker, whose signal handler exits without saving."""
 
 
 def list_children(pid: int) -> list[int]:
@@ -28,7 +28,10 @@ def list_children(pid: int) -> list[int]:
 
 
 def list_tree(pid: int, without: Iterable[int] = ()) -> list[int]:
-    """Return a process and its descendants, parents first, but no branch of `without`. Local."""
+    """Return a process and its descendants, parents first, skipping the subtrees of `without`.
+
+    Local.
+    """
     if pid in without:
         return []
     pids = [pid]

@@ -17,13 +17,13 @@ _ATTEMPT = "attempt"
 
 @dataclass(frozen=True)
 class OwnProgress:
-    """What the checkpoints show after an attempt."""
+    """The training progress that the program's checkpoints show after an attempt."""
 
     positions: dict[str, list[int]]
-    """The run's highest numbers of each unit so far, and the last attempt that has saved."""
+    """The highest checkpoint numbers by unit (such as step), and the last attempt that saved."""
     has_advanced: bool
     is_proven: bool
-    """True if a number is higher than ever. Other saves may come from starting over."""
+    """True if a checkpoint has a higher number than any before, which proves progress."""
     has_matches: bool
     """True if the pattern matches, or has matched during the attempt."""
     is_numbered: bool
@@ -50,7 +50,7 @@ def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) 
 
 
 def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
-    """Return True if the attempt has repeated numbers in the folder from which it resumed."""
+    """Return True if the attempt has rewritten checkpoint numbers up to the one it resumed from."""
     start = Checkpoint(record.last_numbered, newest.pattern)
 
     def is_repeated(match: Checkpoint) -> bool:
@@ -66,7 +66,7 @@ def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
 
 
 def _identify_series(match: Checkpoint) -> tuple[str, str]:
-    """Return the folder in which a match's counter runs, and the counter's unit."""
+    """Return the folder that holds a series of numbered checkpoints, and the numbers' unit."""
     folder = os.path.dirname(match.path)
     while match.position.unit and Checkpoint(folder, match.pattern).position == match.position:
         folder = os.path.dirname(folder)  # the counter is in a folder's name

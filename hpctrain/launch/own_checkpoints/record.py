@@ -1,4 +1,7 @@
-"""Stores in saves.json which attempt wrote each match of --checkpoints, and in which order."""
+"""Stores in saves.json which attempt wrote each match of --checkpoints, and in which order.
+
+A "match" is a file or folder that matches the pattern. An "attempt" is one launch of the program.
+"""
 
 from __future__ import annotations
 
@@ -22,45 +25,45 @@ Save = list[Checkpoint]
 
 @dataclass
 class Entry:
-    """What is known of one match."""
+    """The recorded writer, sizes and timestamps of one match."""
 
     attempt: int = 0
-    """The attempt that wrote it, or 0 if this run did not."""
+    """The attempt that wrote the match, or 0 if this run did not write it."""
     ranks: int = 0
     """That attempt's world size."""
     order: int = 0
-    """Rises with each write that was seen, whatever the clocks of the nodes say."""
+    """A sequence number of the observed writes, which does not depend on the nodes' clocks."""
     save: int = 0
-    """Is equal for the matches of one save."""
+    """An id that all matches of one save share."""
     kind: str = ""
     """A file's suffix, or `FOLDER_KIND`."""
     size: int = 0
     largest_size: int = 0
     n_large: int = 0
-    """The number of its large files (see `LARGE_SHARE`)."""
+    """The number of large files in the match (see `LARGE_SHARE`)."""
     saved_ns: int = 0
     """The modification time of the newest large file."""
     first_file: str = ""
-    """The oldest large file. While it keeps its time, an old save is not read again."""
+    """The oldest large file. An old save is rescanned only if this file's timestamp changes."""
     first_ns: int = 0
     first_inode: int = 0
     stamp: int = 0
-    """Changes with the size or time of any file."""
+    """A fingerprint that changes with the size or modification time of any file."""
     changed_s: float = 0
     """When the stamp last changed, by the clock of rank 0."""
     is_outlived: bool = False
-    """True if the program ran on after writing it, so that it is probably complete."""
+    """True if the program kept running after writing the match, which is thus probably complete."""
     outlived_ns: Sequence[int] = (0, 0)
     """`first_ns` and `saved_ns` of the last outlived version, for a folder that is overwritten."""
     outlived_n_large: int = 0
     is_reused: bool = False
-    """True if one attempt has come back to this name, so that a number in it is no counter."""
+    """True if an attempt has reused this name, so that its number does not show progress."""
     checksums: dict[str, int] = field(default_factory=dict)
     """Sampled checksums of the largest files; 0 for a torn one. Format 1 ends before this field."""
     original_ns: int = 0
     """`saved_ns` before the match was touched, or 0."""
     repeated_by: int = 0
-    """The last attempt that wrote the same content again, as one that starts over may."""
+    """The last attempt that rewrote identical content, as when training starts over."""
 
     @property
     def last_writer(self) -> int:
@@ -73,7 +76,7 @@ class Entry:
         return self.original_ns or self.saved_ns
 
     def mark_outlived(self) -> None:
-        """Note that the program has gone on after this version of the match."""
+        """Record that the program has kept running after writing this version of the match."""
         self.is_outlived = True
         self.outlived_ns = (self.first_ns, self.saved_ns)
         self.outlived_n_large = self.n_large
@@ -81,10 +84,13 @@ class Entry:
 
 @dataclass
 class SaveRecord:
-    """A run's saves, and what its latest attempt began with."""
+    """A run's saves, and the checkpoint from which its latest attempt resumed."""
 
     entries: dict[str, Entry] = field(default_factory=dict)
-    """By path. Vanished ones stay until the next resume, since a listing can fail silently."""
+    """The entries by path.
+
+    Vanished paths stay until the next resume, since a listing can fail silently.
+    """
     attempt: int = 0
     ranks: int = 0
     is_open: bool = False
@@ -92,11 +98,11 @@ class SaveRecord:
     resumed: str = ""
     """The checkpoint from which the attempt resumed."""
     last_numbered: str = ""
-    """The run's newest numbered checkpoint at that time."""
+    """The run's newest numbered checkpoint when the attempt began."""
     has_failed: bool = False
     """True if the program failed with an error of its own before it saved again."""
     suspects: dict[str, str] = field(default_factory=dict)
-    """Where each match is now that was moved without proof of damage."""
+    """The new path of each match that was moved aside because it might be incomplete."""
     matches: dict[str, Checkpoint] = field(default_factory=dict)
     """The latest listing, which is not stored."""
 
@@ -138,7 +144,7 @@ def read_record(run: Path) -> SaveRecord:
 
 
 def write_record(run: Path, record: SaveRecord) -> None:
-    """Write a run's record atomically. Local, under the lease."""
+    """Write a run's record atomically. Local; the caller holds the run folder's lock."""
     content = {"format": _FORMAT, **vars(record)}
     del content["matches"]
     write_atomic(run / _FILE, json.dumps(content, default=vars).encode())

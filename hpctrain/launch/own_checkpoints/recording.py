@@ -1,8 +1,11 @@
 """Brings the record of saves up to date with the file system.
 
-What appears or changes during an attempt is that attempt's, and is newer than everything seen
-before. File times only order what one listing finds, because the nodes' clocks may differ. A
-match that has new times but the same content keeps its place.
+A "match" is a file or folder that matches `--checkpoints`, and a "save" is the list of matches that
+form one checkpoint.
+
+A match that appears or changes during an attempt is attributed to that attempt, and counts as newer
+than all matches seen before. Timestamps only order the matches within one listing, because the
+nodes' clocks may differ. A match with new timestamps but the same content keeps its order.
 """
 
 from __future__ import annotations
@@ -28,13 +31,14 @@ _NO_WRITER = (0, 0)
 """The attempt and the world size for a match that this run did not write."""
 _COARSE_TIME_NS = 10**9
 _UNSEEN_END_NS = 300 * 10**9
-"""How long a killed attempt may have written after its last sign of life, with clock skew."""
+"""How long a killed attempt may have kept writing after its last record, including clock skew."""
 
 
 def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int = 0) -> None:
-    """Add what no poll has seen, by the times of the files and of the attempts. Local.
+    """Record the matches that polling has missed, and find their attempts by timestamps. Local.
 
-    `starting` is the number of an attempt that holds the lease, but has not run the program yet.
+    `starting` is the number of an attempt that has locked the run folder, but has not started the
+    program yet.
     """
     has_seen_end = record.attempt and not record.is_open
     slack_ns = _COARSE_TIME_NS if has_seen_end else _UNSEEN_END_NS
@@ -44,13 +48,15 @@ def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int =
         if attempt != starting and isinstance(times, dict) and (claim / "owner.json").exists():
             start_ns = (claim / "owner.json").stat().st_mtime_ns
             if record.is_open and attempt == record.attempt:
-                start_ns = 0  # the record has all that is older, so a slow clock does no harm
+                # All older matches are already recorded, so a new one belongs to this attempt even
+                # if a slow clock dates it earlier.
+                start_ns = 0
             end_ns = (claim / "node_hours.json").stat().st_mtime_ns + slack_ns
             spans.append((start_ns, end_ns, attempt, times.get("untracked_ranks", 0)))
 
     def find_writer(match: Checkpoint) -> tuple[int, int]:
         if has_seen_end and match.path in record.entries:
-            return _NO_WRITER  # somebody has copied or touched it since
+            return _NO_WRITER  # the match was copied or touched after the attempt ended
         for start_ns, end_ns, attempt, ranks in spans:
             if start_ns <= match.saved_ns <= end_ns:
                 return attempt, ranks
@@ -60,7 +66,7 @@ def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int =
 
 
 def poll_record(record: SaveRecord, pattern: str, *, is_final: bool) -> list[Checkpoint]:
-    """Add what the running attempt has written, and return the matches that changed. Local."""
+    """Record the running attempt's writes, and return the matches that changed. Local."""
     changed = _list_changes(record, pattern, is_final=is_final)
     _record_changes(record, changed, lambda _: (record.attempt, record.ranks))
     return changed
@@ -72,7 +78,8 @@ def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[C
     candidates = [match for path, match in record.matches.items() if path not in record.entries]
     saves = record.list_saves()
     unnumbered = [save for save in saves if not save[0].position.unit]
-    # A save may go on after a pause, in which a log that matches has become the last match.
+    # Recheck the latest save of each file type. A save may continue after a pause, during which a
+    # log that matches the pattern has become the newest match.
     latest_by_kind = {record[save[-1]].kind: save for save in saves}
     latest = list(latest_by_kind.values())
     if unnumbered:
@@ -87,7 +94,7 @@ def _list_changes(record: SaveRecord, pattern: str, *, is_final: bool) -> list[C
 
     changed = []
     for match in candidates:
-        # A program may create its one folder long before it saves.
+        # Ignore an empty folder without a number: a program may create it long before saving.
         exists = match.all_files or (match.position.unit and os.path.isdir(match.path))
         if not exists or _is_alias(match, record):
             del record.matches[match.path]
@@ -152,7 +159,7 @@ def _record_changes(
                 has_later_save = numbered and record[numbered[-1]].save != old.save
                 if has_later_save:
                     entry.is_reused = True
-        elif attempt and entry.n_large < old.n_large:  # it is being removed
+        elif attempt and entry.n_large < old.n_large:  # the match is being deleted
             entry.is_outlived = False
         updates[match.path] = entry
     if not written:
@@ -177,7 +184,8 @@ def _record_changes(
     for order, match in enumerate(written, last_order + 1):
         entry = record[match]
         entry.order = order
-        # A match begins a new save, unless it belongs to a paused or an open one.
+        # A match begins a new save, unless it belongs to one that has paused or is still being
+        # written.
         save = order
         if _SHARD_INDEX.search(match.path):
             save = paused_shards.get(_identify_shards(match, record), save)
@@ -186,11 +194,14 @@ def _record_changes(
 
 
 def _is_repeated(save: Save, record: SaveRecord, updates: dict[str, Entry]) -> bool:
-    """Return True if a whole save was written again unchanged, and not only a frozen part."""
+    """Return True if every match of a save was rewritten with identical content."""
     if all(record[match].kind in _SETTINGS_SUFFIXES for match in save):
-        return False  # they belong to the save with which they were written last
+        # Settings files belong to the latest save that rewrote them.
+        return False
     if is_best(save[-1]) and not save[-1].position.unit:
-        return False  # it displaces no save, and shows that the one before it was finished
+        # Count a rewritten best model as new. It is not preferred to a regular save, and it shows
+        # that the preceding save was finished.
+        return False
     return all(
         match.path in updates
         and _is_rewritten(match, record[match])
@@ -202,11 +213,11 @@ def _is_repeated(save: Save, record: SaveRecord, updates: dict[str, Entry]) -> b
 def _keep_place(entry: Entry, old: Entry) -> None:
     entry.original_ns = old.content_ns
     if entry.is_outlived:
-        entry.mark_outlived()  # with the new times
+        entry.mark_outlived()  # store the new timestamps
 
 
 def _sort_touched(written: list[Checkpoint], record: SaveRecord) -> list[Checkpoint]:
-    """Order by their counters the matches that were touched before a poll saw them whole."""
+    """Sort matches by the numbers in their names where `touch` has made timestamps unreliable."""
     series = defaultdict(list)
     for index, match in enumerate(written):
         old = record.entries.get(match.path)
@@ -256,7 +267,7 @@ def _describe_files(match: Checkpoint, entry: Entry) -> Entry:
 
 
 def _is_rewritten(match: Checkpoint, old: Entry) -> bool:
-    """Tell a new save under an old name from an added result, and from the removal of files."""
+    """Return True if a match was overwritten. Added small files and deletions do not count."""
     return any(
         not old.first_ns <= file.st_mtime_ns <= old.saved_ns
         for path, file in match.files.items()
@@ -265,7 +276,7 @@ def _is_rewritten(match: Checkpoint, old: Entry) -> bool:
 
 
 def _identify_save(match: Checkpoint, entry: Entry, siblings: Counter[tuple[int, ...]]) -> object:
-    """Return what the matches of one save share: their attempt, and all but a shard's index."""
+    """Return a key that the matches of one save share: attempt and counters, but no shard index."""
     unit, numbers, others = match.position
     if not unit:
         # A number below the world size may be a rank, and is left out.

@@ -1,4 +1,4 @@
-"""Prepares a resume: it moves a torn save aside, and begins the new attempt's record."""
+"""Prepares a resume: moves an incomplete ("torn") checkpoint aside, and records the new attempt."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 def prepare_resume(
     options: OwnCheckpoints, folder: RunFolder, record: SaveRecord, ranks: int, *, is_restart: bool
 ) -> list[str]:
-    """Choose a checkpoint, and return the arguments to append. Local, under the lease.
+    """Choose a checkpoint, and return the arguments to append. Local; needs the run folder's lock.
 
     `is_restart` is False for the first attempt after a person has submitted the job.
 
@@ -47,14 +47,15 @@ def prepare_resume(
     numbered = choice.numbered
     path = newest.match.path if newest else ""
     if path != record.resumed:
-        record.suspects = {}  # the training has gone on without them
+        record.suspects = {}  # training has continued without the saves that were moved aside
     _handle_rejections(choice, options, folder, record)
     if newest:
         log.warning("the newest checkpoint is %s", path)
         if rival := find_rival(newest, choice, record):
             _warn(folder, f"{rival}; narrow --checkpoints if that is wrong")
         for match in newest.save:
-            record[match].mark_outlived()  # the end of this attempt cannot cut it
+            # This save predates the attempt, so killing the attempt cannot truncate it.
+            record[match].mark_outlived()
 
     kept = record.matches.keys() | record.suspects.keys()
     record.entries = {name: entry for name, entry in record.entries.items() if name in kept}
@@ -70,7 +71,7 @@ def prepare_resume(
 
 
 def describe_loss(record: SaveRecord) -> str:
-    """Say that all checkpoints of the run have vanished, or return "". Local, pure."""
+    """Return a message if all checkpoints of the run have vanished, else "". Local, pure."""
     candidates = list_candidates(record)
     own = {path for path, entry in record.entries.items() if entry.attempt and entry.size}
     vanished = own - record.matches.keys() - record.suspects.keys()
@@ -90,7 +91,8 @@ def _handle_rejections(
     for rejection in choice.rejections:
         item = rejection.candidate
         for match in item.save:
-            # A deterministic program writes the same bytes again, and those are a new save.
+            # Reset the checksums. A deterministic program will write the same bytes again, and
+            # those must count as a new save.
             record[match].checksums = dict.fromkeys(record[match].checksums, 0)
         verdict = "is torn" if rejection.is_proven else "may be torn"
         text = f"{item.match.path} {verdict} ({rejection.reason})"
@@ -100,7 +102,8 @@ def _handle_rejections(
         if rejection.is_unfinished:
             is_outlived = False
         if choice.newest is None and not _is_first_save(item, record):
-            # It stays, so that the next submission does not start over.
+            # Leave the torn save in place, so that the next submission does not silently start
+            # over.
             raise DataError(f"{text}, and no checkpoint is whole. Remove it to start over")
         if item is choice.newest:
             text += ", and is used because there is no other"

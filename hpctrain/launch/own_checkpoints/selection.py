@@ -1,4 +1,9 @@
-"""Chooses the checkpoint to resume from. It changes no file."""
+"""Chooses the checkpoint to resume from. It changes no file.
+
+A "match" is a file or folder that matches `--checkpoints`, and a "save" is the list of matches that
+form one checkpoint. A save is "torn" if it was written only in part, and "outlived" if the program
+kept running after writing it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from hpctrain.launch.own_checkpoints.record import FOLDER_KIND, Entry, Save, Sav
 _MIN_SIZE_RATIO = 0.75
 """An export without the optimizer's state has at most about half the size of a checkpoint."""
 _MAX_SIZE_RATIO = 8
-"""The numbered copies may hold only the weights, in half precision."""
+"""A full checkpoint may be this many times as large as one with only half-precision weights."""
 _N_PREDECESSORS = 3
 
 
@@ -35,7 +40,7 @@ class Rejection:
     reason: str
     is_proven: bool
     is_unfinished: bool = False
-    """True if it lacks so much that a pause after it does not make it outlived."""
+    """True if the save lacks a marker or a large file, and so is suspect even if outlived."""
 
 
 @dataclass
@@ -71,7 +76,7 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
             unnumbered.append(item)
             if not any(other.match.position.unit for other in regular):
                 break
-    # Without an alternative, a suspect is tried, as a plain batch script would.
+    # If nothing else is usable, try a save that may be torn, as a plain batch script would.
     suspects = [rejection.candidate for rejection in choice.rejections if not rejection.is_proven]
     if unnumbered:
         choice.newest = unnumbered[0]
@@ -87,7 +92,7 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     sizes: Counter[str] = Counter()
     for entry in record.entries.values():
         sizes[entry.kind] = max(sizes[entry.kind], entry.size)
-    # A wide pattern also matches results and settings, whose kinds of file are always small.
+    # A wide pattern also matches results and settings, so ignore file types that are always small.
     kinds = {kind for kind in sizes if sizes[kind] >= LARGE_SHARE * max(sizes.values())}
     kinds |= {FOLDER_KIND, *integrity.TENSOR_SUFFIXES}
 
@@ -107,8 +112,8 @@ def list_candidates(record: SaveRecord) -> list[Candidate]:
     # Times say little about copied files, so they decide only where numbers are not comparable.
     others = [item for item in candidates if not item.entry.attempt]
     others.sort(key=lambda item: item.match.position)
-    # Each unit takes the time of its highest number. The sort is stable, so the numbers of one unit
-    # stay in order.
+    # Sort the units (such as step and epoch) by the timestamp of their highest-numbered save. The
+    # sort is stable, so the saves of one unit stay in numeric order.
     unit_times = {item.match.position.unit: item.entry.content_ns for item in others}
     unit_times.pop("", None)
     others.sort(key=lambda item: unit_times.get(item.match.position.unit, item.entry.content_ns))
@@ -134,7 +139,10 @@ def _resembles(entry: Entry, numbered: Entry) -> bool:
 
 
 def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> Rejection | None:
-    """Check the structure of any save, but look for small files only in one that may be cut."""
+    """Return a rejection if a save is torn or may be, else None.
+
+    Missing small files count only in the newest save, and only if it may have been interrupted.
+    """
     if damage := integrity.describe_damage(item.save, record):
         return Rejection(item, damage, is_proven=True)
     if reason := _describe_unfinished(item, candidates, record):
@@ -145,12 +153,13 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
     predecessors = [other for other in candidates[1:] if _is_same_series(item, other)]
     del predecessors[_N_PREDECESSORS:]
     if record.has_failed:
-        # A save that hung, as after the loss of a node, has only seemed to be outlived.
+        # Suspect the save on which the program failed. If its writing hung, as after the loss of a
+        # node, it was wrongly marked as outlived.
         is_suspect = item.match.path == record.resumed
     elif predecessors and entry.size < LARGE_SHARE * predecessors[0].entry.size:
         is_suspect = True  # a folder that was prepared for the next save
     else:
-        # A small result that was added later does not reopen a save.
+        # Consider only large matches, since a small result file may be added to a complete save.
         large = [match for match in item.save if record[match].size >= LARGE_SHARE * entry.size]
         is_suspect = entry.attempt > 0 and not all(record[match].is_outlived for match in large)
     if not is_suspect:
@@ -161,12 +170,12 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
 
 
 def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> str:
-    """Compare a save with earlier ones of the same name, however long ago it was written."""
+    """Name a marker or large file that a save lacks compared with earlier saves, or return ""."""
     is_resumed = item.match.path == record.resumed
     if record.has_failed and not is_resumed:
-        return ""  # it gets its turn, because the program has failed on another one
+        return ""  # allow this save, because the program has failed on another one
     if is_resumed and not record.has_failed and item.entry.attempt != record.attempt:
-        return ""  # the program has accepted it
+        return ""  # the program has already resumed from this save without failing
 
     def list_names(save: Save) -> set[str]:
         names = [os.path.basename(match.path) for match in save]

@@ -58,7 +58,7 @@ def review_submission(job: BatchJob) -> list[str]:
     )
     try:
         return _review_checkpoints(own.pattern, Path(job.out))
-    except OSError as error:  # the compute nodes may still be able to read them
+    except OSError as error:  # the compute nodes may still be able to read the checkpoints
         return [f"--checkpoints {own.pattern} cannot be checked here: {error}"]
 
 
@@ -72,7 +72,7 @@ def _check_placeholder(job: BatchJob, resume_args: tuple[str, ...]) -> None:
                 f"{word}: the checkpoint's path is filled in only in --resume-args, not in the "
                 f"command or in --env. Move it there, as in {_EXAMPLE}"
             )
-            # Whoever has spelled the placeholder correctly means something else by {ckpt}.
+            # If --resume-args has the correct placeholder, {ckpt} is the program's own template.
             is_other_name = PLACEHOLDER in text and PLACEHOLDER not in word
             if re.search(_AS_PATH, word) and not is_other_name:
                 raise UsageError(problem)
@@ -116,14 +116,15 @@ def _check_shell_command(argv: tuple[str, ...], resume_args: tuple[str, ...]) ->
 
 
 def _gets_resume_args(text: str, arguments: list[str], resume_args: tuple[str, ...]) -> bool:
-    """Return True if a shell's text reads what is appended to its `arguments`."""
+    """Return True if the command text of `bash -c` reads the appended resume arguments."""
     # The first word after the text becomes $0.
     if arguments or re.fullmatch(rf"_|--|{SHELLS}", resume_args[0]):
         return bool(re.search(_READS_ARGUMENTS, text))
     # Compare the $0, $1, ... that the text reads with the positions of the checkpoint's path.
     numbers = {int(digit) for digit in re.findall(r"\$\{?(\d)", text)}
     paths = {number for number, word in enumerate(resume_args) if PLACEHOLDER in word}
-    # As in `--load $1`. A text that also reads further words has miscounted.
+    # Accept a text that reads $0, or exactly the path's positions, as in `--load $1`. Any other
+    # text has its argument numbers wrong.
     return 0 in numbers or (bool(paths) and numbers == paths)
 
 
@@ -151,7 +152,7 @@ def _review_checkpoints(pattern: str, run: Path) -> list[str]:
 
 
 def _read_last_checkpoint(run: Path) -> str:
-    with suppress(HpctrainError, OSError):  # a neighbor may be anything, and anybody's
+    with suppress(HpctrainError, OSError):  # the path may be no run folder, or another user's
         if status := read_status(run):
             return status.own_checkpoint or ""
     return ""

@@ -1,4 +1,7 @@
-"""Watches the saves of a running program, and tells when it is between two of them."""
+"""Watches the saves of a running program, and tells when it is between two of them.
+
+A "match" is a file or folder that matches the pattern of `--checkpoints`.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,14 @@ from hpctrain.launch.own_checkpoints.selection import choose_checkpoint, list_ca
 _NO_ERROR_CODES = (errors.EXIT_COMPLETE, errors.EXIT_STOPPED, errors.EXIT_PROCESS_LOST)
 _SIGNAL_BASE = 128
 _NEIGHBORS = ""
-"""Names the group of files beside the matches."""
+"""The `WriteActivity` group of the other files in the checkpoints' folder."""
 _SMALL_NEIGHBOR_BYTES = 2**20
 
 
 class SaveWatcher:
-    """Keeps a run's record during one attempt. Local, under the lease; any thread may call it.
+    """Updates a run's record of saves during one attempt.
+
+    Local and thread-safe. The caller holds the run folder's lock.
 
     Its methods raise OSError if the file system fails.
     """
@@ -33,7 +38,10 @@ class SaveWatcher:
         self, record: SaveRecord, pattern: str, run: Path, clock: Callable[[], float] = time.time
     ) -> None:
         self.ended_s = math.inf
-        """When the first rank failed or stopped. Quiet after that says nothing about a save."""
+        """The time at which the first rank failed or stopped.
+
+        A pause in writing after that time does not show that a save is complete.
+        """
         self.changed_s = -math.inf
         """When a match was last seen to change."""
         self.has_exited_cleanly = False
@@ -68,7 +76,7 @@ class SaveWatcher:
                 )
                 if not is_saving:
                     continue  # only logs have changed
-                # The change fell between two polls, whatever the writer's clock says.
+                # Clamp the timestamp to between the two polls, since the writer's clock may be off.
                 written_s = max((f.st_mtime for f in match.all_files.values()), default=math.inf)
                 record[match].changed_s = min(max(written_s, self._polled_s), self.changed_s)
             self._polled_s = start_s
@@ -93,7 +101,7 @@ class SaveWatcher:
         """Return True if the save that this attempt wrote last has an unfinished file."""
         with self._lock:
             record = self._record
-            # The last match to change may be a log, which is no candidate.
+            # The last match to change may be a log, so check the newest real checkpoint too.
             saves = record.list_saves()[-1:]
             candidates = list_candidates(record)
             if candidates and candidates[0].save not in saves:
@@ -122,7 +130,11 @@ class SaveWatcher:
         return LARGE_SHARE * max(sizes, default=0)
 
     def _mark_outlived(self, alive_s: float) -> bool:
-        """Mark this attempt's matches that were quiet before `alive_s`; return True if any was."""
+        """Mark this attempt's matches as probably complete, and return True if any was marked.
+
+        A match qualifies if it had been unchanged for `QUIET_S` at `alive_s`, when the program was
+        still running.
+        """
         record = self._record
         own = [entry for entry in record.entries.values() if entry.attempt == record.attempt]
         quiet = [e for e in own if not e.is_outlived and e.changed_s + QUIET_S <= alive_s]

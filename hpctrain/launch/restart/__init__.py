@@ -1,1 +1,1 @@
-"""The part of a job script that runs in Python: what follows an attempt, and on which nodes."""
+"""The Python part of a job script, which decides whether to restart and on which nodes."""

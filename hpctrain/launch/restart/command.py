@@ -110,7 +110,10 @@ def _begin_job(variables: _Variables) -> None:
 
 
 def _explain_unwanted_requeue(variables: _Variables, history: History) -> str:
-    """Apply a stop and the limit to a program that requeues its job itself, as Lightning does."""
+    """Return why a requeued job must not run (`hpctrain stop` or the attempt limit), or "".
+
+    This check is for programs that requeue their job themselves, as Lightning does.
+    """
     if not variables.get("checkpoints"):
         return ""
     if _has_user_stopped(variables):
@@ -119,7 +122,7 @@ def _explain_unwanted_requeue(variables: _Variables, history: History) -> str:
 
 
 def _has_user_stopped(variables: _Variables) -> bool:
-    """Tell a person's STOP file from that of a job script with --checkpoints."""
+    """Return True if the run has a STOP file that the user, and not the job script, has created."""
     stop_file = RunFolder(Path(variables["out"])).stop_request_file
     return stop_file.exists() and stop_file.read_bytes() != JOB_STOP
 
@@ -155,9 +158,9 @@ def _decide_after_attempt(variables: _Variables) -> None:
     if decision.reason:
         _log(variables, decision.reason)
 
-    # After a probe the same attempt is decided again, so nothing may be counted before.
+    # The script asks again after probing the nodes, so record the attempt only then.
     if decision.action != "probe":
-        # The scheduler may start a job again to which it has sent SIGTERM.
+        # Keep the history of an interrupted job, since the scheduler may start it again.
         if decision.action == "exit" and not attempt.interruption:
             history_file.unlink(missing_ok=True)
         else:
@@ -193,12 +196,13 @@ def _measure_own_progress(variables: _Variables, history: History) -> OwnProgres
 def _add_own_progress(
     variables: _Variables, attempt: Attempt, own: OwnProgress, history: History
 ) -> Attempt:
-    """Complete what is known of an attempt whose program writes its own checkpoints."""
+    """Return the attempt with the progress that the program's own checkpoints show."""
     code = errors.EXIT_PROCESS_LOST if variables["stalled"] == "yes" else attempt.run_code
     if code and code != errors.EXIT_STOPPED:
-        # The parent only passes on a failure's code, like a launcher.
+        # hpctrain's supervising process only forwards the program's exit code, so treat it as a
+        # launcher's code.
         attempt = replace(attempt, launcher_code=code, run_code=None, wrote_status=False)
-    if code == 128 + signal.SIGKILL:  # the survivors' exceptions only follow from that
+    if code == 128 + signal.SIGKILL:  # the other ranks' exceptions are only a result of the kill
         attempt = replace(attempt, reports=[r for r in attempt.reports if r.kind != "error"])
     advice = ""
     if own.is_numbered:
@@ -224,8 +228,8 @@ def _add_own_progress(
 def _warn_of_starting_over(
     variables: _Variables, attempt: Attempt, own: OwnProgress | None
 ) -> None:
-    # The variable `checkpoints` is empty for a program without the option, and absent for a
-    # configured run.
+    # The variable `checkpoints` is empty for a user's program without --checkpoints, and absent for
+    # a job that trains a TOML configuration.
     if own and not own.has_matches:
         problem = f"--checkpoints {variables['checkpoints']} has matched nothing"
     elif variables.get("checkpoints") == "" and not attempt.shows_progress:
@@ -236,7 +240,7 @@ def _warn_of_starting_over(
 
 
 def _record_failure(variables: _Variables, attempt: Attempt, decision: Decision) -> None:
-    """Keep what has happened for `hpctrain status`, before the reports are removed."""
+    """Store the failure's reason and traceback for `hpctrain status`."""
     run = Path(attempt.run)
     report = find_first_report(attempt)
     write_last_failure(run, decision.reason, report.traceback if report else "")
@@ -269,7 +273,7 @@ def _read_limits(variables: _Variables, history: History) -> Limits:
 
 
 def _read_attempt(variables: _Variables) -> Attempt:
-    """Combine what the script has seen with what the ranks have left on the disk."""
+    """Build an `Attempt` from the job script's variables and the files that the ranks wrote."""
     first_training = RunFolder(Path(variables["out"]))
     folder = RunFolder(find_current_training(first_training.path))
     progress = _measure_progress(first_training.path)
@@ -280,7 +284,8 @@ def _read_attempt(variables: _Variables) -> Attempt:
     stalls = folder.path / STALLS_FILE
     advice = f". If the program hangs, {stalls} shows where" if stalls.exists() else ""
     lost_file = _lost_hosts_file(variables)
-    # It is "" if this attempt wrote no status.json, and "null" if that has no exit code.
+    # `run_code` is "" if this attempt wrote no status.json, and "null" if the file has no exit
+    # code.
     run_code = variables["run_code"]
     launcher_code = int(variables["launcher_code"])
     if run_code == "0" and launcher_code and (folder.path / SCRIPT_UNFINISHED_FILE).exists():
@@ -356,5 +361,5 @@ def _lost_hosts_file(variables: _Variables) -> Path:
 
 
 def _log(variables: _Variables, text: str) -> None:
-    with suppress(OSError):  # the job's log is on a file system too
+    with suppress(OSError):  # writing the job's log fails too if the file system is down
         print(errors.escape_control_chars(f"job {variables['job']}: {text}"), file=sys.stderr)

@@ -1,6 +1,8 @@
-"""Decides what follows an attempt: the job's end, a restart in its allocation, or a requeue.
+"""Decides whether a job exits, restarts in its allocation or is requeued after an attempt.
 
-Progress, which is a checkpoint at a later step than any before, earns another attempt.
+An attempt is one launch of the ranks. It has made progress if it wrote a checkpoint at a later step
+than any before, and then by default does not count toward the limit on attempts. A probe is a
+health check of the nodes after a failure.
 
 `decide` is pure, and serves SLURM and PBS alike. `command.py` gathers its inputs.
 """
@@ -64,7 +66,7 @@ class Limits:
 
 @dataclass(frozen=True)
 class Attempt:
-    """What is known of an attempt that has ended."""
+    """The exit codes, failure reports and progress of an attempt that has ended."""
 
     number: int
     launcher_code: int
@@ -90,7 +92,7 @@ class Attempt:
     checkpoint_step: int = 0
     """The step of the current training's newest checkpoint."""
     progress: int = 0
-    """The sum of that step over all trainings of the script."""
+    """The sum of the newest checkpoints' steps over all trainings of the script."""
     shows_progress: bool = False
     """True if hpctrain sees the program's checkpoints."""
     has_open_end: bool = False
@@ -101,12 +103,12 @@ class Attempt:
     is_superseded: bool = False
     """True if another job trains the run."""
     no_progress_advice: str = ""
-    """What to add to the reason if the job ends for lack of progress."""
+    """Advice that is appended to the reason if the job ends for lack of progress."""
 
 
 @dataclass(frozen=True)
 class Decision:
-    """What the job script does next. After "probe" it asks again, with the probe's result."""
+    """The job script's next action. After "probe", the script asks again with the result."""
 
     action: Literal["exit", "probe", "restart", "requeue"]
     exit_code: int
@@ -133,7 +135,8 @@ def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
 
     reason = _explain_permanent_failure(attempt, code, limits, history)
     if not reason and _has_failed_before_training(attempt, code, history):
-        # That is a bug, unless a broken node explains it, as for `assert cuda.is_available()`.
+        # A failure before the first step is a bug in the program, unless a broken node explains it,
+        # as with `assert cuda.is_available()`.
         may_probe = limits.retry_errors and len(attempt.active_nodes) > 1
         if may_probe and attempt.healthy_nodes is None and not attempt.interruption:
             return Decision("probe", code, "", history)
@@ -161,9 +164,10 @@ def find_cause(attempt: Attempt) -> FailureReport | None:
     if cause is None or cause.kind in ("lost", "crash"):
         return None
     if cause.kind == "error" and cause.step is None and _was_rank_killed(attempt):
-        return None  # a surviving rank took the other's death for an error of its own
+        return None  # a surviving rank has reported the killed rank's loss as its own error
     if cause.kind == "exit":
-        # A shell wrapper's earlier program also reports that it has ended.
+        # An "exit" report may come from an earlier command of a shell wrapper, so trust it only if
+        # the launcher's code fits a deliberate exit.
         is_own_code = attempt.launcher_code < _SIGNAL_BASE and not attempt.wrote_status
         if not is_own_code or attempt.launcher_code == errors.EXIT_PROCESS_LOST:
             return None
@@ -206,7 +210,7 @@ def choose_nodes(usable: Sequence[str], limits: Limits, failures: Mapping[str, i
 
 
 def _find_exit_code(attempt: Attempt) -> int:
-    """Return the attempt's exit code, and prefer what the ranks wrote to what the launcher says.
+    """Return the attempt's exit code, preferring the code that the ranks wrote to the launcher's.
 
     Some launchers hide the code (PALS, srun with pmi2), or crash after all ranks have exited.
     """
@@ -242,7 +246,7 @@ def _count_progress(attempt: Attempt, code: int, history: History) -> History:
     if attempt.progress > history.progress:
         history = replace(history, progress=attempt.progress, failures=0, idle_time_limits=0)
         if attempt.may_start_over or (is_time_limit and attempt.has_open_end):
-            return history  # such a loop could make progress for ever
+            return history  # count this attempt, or the job could be requeued forever
         return replace(history, free_attempts=history.free_attempts + 1)
     if is_time_limit and attempt.shows_progress:
         return replace(history, idle_time_limits=history.idle_time_limits + 1)
@@ -277,7 +281,8 @@ def _explain_permanent_failure(
     cause = find_cause(attempt)
     if cause is None:
         is_own_code = code == attempt.run_code and code != errors.EXIT_PROCESS_LOST
-        # A program that has started before is still there, and its file system is not back yet.
+        # On a retry the program is known to exist, so a failure to start it means that its file
+        # system is still down.
         cannot_start = code in _CANNOT_START_CODES and not history.failures
         if is_own_code or cannot_start or code in (*PERMANENT_EXIT_CODES, errors.EXIT_INTERNAL):
             return f"exit code {code} is permanent"
@@ -292,7 +297,7 @@ def _explain_permanent_failure(
         name = _name_error(report)
         if _identify_with_step(report, attempt) in history.exceptions:
             return f"{name} recurred after step {report.step}"
-        # An error that is new gets -1, which every step has passed.
+        # An error that has not occurred before gets -1, so that it is always retried.
         step_to_pass = history.steps_to_pass.get(f"{name} of {attempt.run}", -1)
         if attempt.checkpoint_step <= step_to_pass:
             return f"{name} recurred before the run had saved a checkpoint past it"
@@ -324,7 +329,9 @@ def _list_repeatable_errors(attempt: Attempt) -> list[FailureReport]:
     if cause is None or cause.kind not in ("memory", "nan", "error"):
         return []
     reports = [report for report in attempt.reports if report.kind == cause.kind]
-    if cause.kind == "error":  # a start has worked before, so a service is more likely down
+    if cause.kind == "error":
+        # Ignore errors during startup. An earlier start has worked, so an unavailable service is
+        # likelier than a bug.
         return [report for report in reports if report.step is not None or report.is_after_loop]
     return reports
 
@@ -382,7 +389,7 @@ def _find_blamed_nodes(attempt: Attempt) -> list[str]:
 
 
 def _keep_minority(failed: set[str], nodes: Sequence[str]) -> set[str]:
-    """Blame nobody if most of several nodes fail: the program or the network is at fault."""
+    """Return the failed nodes, or none if most have failed, since the cause then lies elsewhere."""
     return failed if len(failed) <= max(len(nodes) // 2, 1) else set()
 
 
@@ -391,7 +398,7 @@ def _find_unfit_nodes(attempt: Attempt, history: History, blamed: Sequence[str])
     unfit = []
     for node in attempt.allocated_nodes:
         failed_often = history.node_failures.get(node, 0) >= _MAX_NODE_FAILURES
-        # The job could not avoid such a node, and it has worked this time.
+        # A node that trained in this attempt without being blamed is kept despite earlier failures.
         has_recovered = node in attempt.active_nodes and node not in blamed
         failed_probe = attempt.healthy_nodes is not None and node not in attempt.healthy_nodes
         if (failed_often and not has_recovered) or (failed_probe and node in blamed):
@@ -443,7 +450,7 @@ def _choose_pause_s(failures: int) -> int:
 
 def _describe_failure(attempt: Attempt) -> str:
     if cause := find_cause(attempt):
-        if cause.kind == "nan":  # all ranks raise it, wherever it arose
+        if cause.kind == "nan":  # all ranks raise this error, so the host says nothing
             return "training met inf or NaN"
         return f"{cause.host} raised {_FAILURE_NAMES.get(cause.kind, cause.origin)}"
     for report in attempt.reports:

@@ -1,4 +1,4 @@
-"""Checks after a failure that a node's GPUs still compute, since a broken node may well answer."""
+"""Checks after a failure that a node's GPUs compute correctly, since a broken node may respond."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from hpctrain.units import format_bytes
 
 _SIZE = 256
 _OWN_BYTES = 2 << 30
-"""What the driver and the probe's own context may take of a GPU's memory."""
+"""The GPU memory that the driver and the probe's own CUDA context may use."""
 
 
 def probe_gpus(needed: int, *, needs_memory: bool = False) -> None:

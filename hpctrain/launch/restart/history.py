@@ -1,4 +1,4 @@
-"""Stores what a job must remember across its attempts, its requeues and its follow-up jobs."""
+"""Stores a job's failure counts and progress across restarts, requeues and follow-up jobs."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class History:
     needs_all_nodes: bool = False
     """True once the run has failed to resume on fewer nodes."""
     steps_to_pass: dict[str, int] = field(default_factory=dict)
-    """For each retried error, the step that a checkpoint must pass to earn it another retry."""
+    """For each retried error, the step that a checkpoint must exceed before it is retried again."""
     exceptions: list[str] = field(default_factory=list)
     """The errors that were retried, each with its step."""
     node_failures: dict[str, int] = field(default_factory=dict)
@@ -51,7 +51,7 @@ def read_history(path: Path) -> History | None:
     except FileNotFoundError:
         return None
     check_format_version(content.pop("format"), _FORMAT, path)
-    content.pop("checkpoint", None)  # version 1 had it in place of `progress`
+    content.pop("checkpoint", None)  # format 1 had this key in place of `progress`
     return History(**content)
 
 

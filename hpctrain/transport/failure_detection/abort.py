@@ -46,8 +46,10 @@ _NONZERO_RANK_DELAY_S = 5.0
 the same error, and on a busy machine any of them may get there first.
 """
 _PEER_LOSS_DELAY_S = 3.0
-"""Time to wait before aborting because a peer was lost. If that peer is itself ending with an
-exception, it aborts first, and the job gets its exit code. A killed peer has none to give.
+"""Time to wait before aborting because a peer was lost.
+
+If that peer is ending with an exception, it aborts first, and the job gets its exit code. The wait
+ends early if the peer is known to have been killed.
 """
 
 _USER_ERRORS = (errors.UsageError, errors.ConfigError, errors.DataError)
@@ -67,7 +69,10 @@ def _report_exit_code(code: int) -> None:
 
 
 def _find_script_hook(hook: _Hook | None) -> _Hook | None:
-    """Return an exception hook, or None if it would only repeat the traceback on every rank."""
+    """Return the exception hook that the user's script has installed, or None.
+
+    The hooks of `_PRINTING_PACKAGES` are skipped, since they repeat the traceback on every rank.
+    """
     while str(getattr(hook, "__module__", "")).partition(".")[0] in _PRINTING_PACKAGES:
         # Such a hook may wrap the script's, as that of `init_process_group` does.
         cells = getattr(hook, "__closure__", None) or ()
@@ -110,7 +115,7 @@ class AbortAllRanksGuard:
         self.before_abort: list[Callable[[int], None]] = []
         """Callbacks that get the exit code before all ranks end, since MPI_Abort skips atexit."""
         self.on_peer_failure: Callable[[int], None] = lambda code: None
-        """Gets another rank's error code if this rank's own program has ended successfully."""
+        """Called with another rank's error code if this rank's program has ended successfully."""
         self.is_clean_exit: Callable[[BaseException], bool] = lambda error: False
         """Predicate that marks an uncaught exception of the main thread as a normal exit."""
         self._label = label
@@ -183,7 +188,8 @@ class AbortAllRanksGuard:
             message = request.code if isinstance(request.code, str) else None
             self.abort_unless_all_exit(exit_code_for_exception(request), message)
             raise
-        except BaseException as error:  # whatever it is, the others must not wait
+        except BaseException as error:
+            # After any exception, the other ranks must not be left waiting.
             self._exit_together_or_abort(error)
 
     def abort_unless_all_exit(self, code: int, message: str | None = None) -> None:
@@ -195,7 +201,7 @@ class AbortAllRanksGuard:
         _report_exit_code(code)
         if code and self._exits.is_open:
             self._exits.announce_code(code)
-            # All ranks pass the same empty text, so their codes may differ.
+            # The empty text matches on all ranks, even if their exit codes differ.
             if not self._exits.wait_for_same_error("", self._exit_timeout_s):
                 self._abort_after_lone_exit(code, message)
             self._exits.announce_code(0)  # the script may still catch this exit
@@ -220,7 +226,8 @@ class AbortAllRanksGuard:
             report_failure(error)
         self._exits.announce_code(code)
         if not self._exits.wait_for_end(code, self._exit_timeout_s):
-            # Not earlier, since the exit may only answer the SIGTERM after another rank's death.
+            # Report the code only after the timeout. The exit may be just a reaction to the SIGTERM
+            # that follows another rank's death.
             _report_exit_code(code)
             self._abort_after_lone_exit(code)
 
@@ -238,7 +245,7 @@ class AbortAllRanksGuard:
         Such a peer looks lost because its script has destroyed the process group.
         """
         wait_unless_rank_was_killed(_PEER_LOSS_DELAY_S / 2)
-        # Only its neighbors learn the code, so they must abort before the other ranks do.
+        # Only the peer's neighboring ranks learn its code, so they must abort before the others do.
         if self._exits.is_open and (code := self._exits.receive_neighbor_code()):
             _report_exit_code(code)
             message = f"needs a rank that has exited with code {code}; ending all ranks"
@@ -279,7 +286,10 @@ class AbortAllRanksGuard:
         return None if self.is_clean_exit(error) else error
 
     def begin_clean_exit(self, error: BaseException) -> bool:
-        """Return True if an exception counts as a normal exit, and limit its duration. Local."""
+        """Return True if an exception counts as a normal exit, and start a timeout for that exit.
+
+        Local.
+        """
         if not self.is_clean_exit(error):
             return False
         # The others may still wait for this rank.
@@ -298,7 +308,7 @@ class AbortAllRanksGuard:
             timer.start()
             with contextlib.suppress(SystemExit):  # the exception decides the exit code
                 hook(*arguments)
-        except BaseException:  # whatever it is, the others must not wait
+        except BaseException:  # a failing hook must not prevent the abort
             traceback.print_exc()
         timer.cancel()
 
@@ -323,7 +333,8 @@ class AbortAllRanksGuard:
     ) -> None:
         self._has_seen_exception = True
         if isinstance(sys.stderr, io.StringIO):
-            # A later init_process_group buffers this hook's output until it returns; it never does.
+            # init_process_group wraps this hook and buffers stderr until the hook returns. This
+            # hook never returns, so restore the real stderr.
             sys.stderr = sys.__stderr__
         if self.begin_clean_exit(error):
             raise SystemExit(0)  # Python then ends as after `sys.exit()`

@@ -55,7 +55,7 @@ def classify_failure(error: BaseException) -> FailureKind:
         return "device"
     if isinstance(error, errors.TransientIOError | errors.WriteTimeoutError):
         return "io"
-    # Before the I/O errors, because a lost peer often shows as a connection's error.
+    # Check this before the I/O errors, because a lost peer often shows as a connection error.
     if _is_lost_process(error):
         return "lost"
     if errors.is_transient_io_error(error):
@@ -79,7 +79,7 @@ def is_hidden_by_exit(error: BaseException) -> bool:
     kind = classify_failure(error)
     if kind in ("device", "io", "lost"):
         return True
-    trace = error.__traceback__  # it begins at the frame that has caught the exception
+    trace = error.__traceback__  # a traceback begins at the frame that caught the exception
     is_caught_by_script = trace and trace.tb_frame.f_globals.get("__name__") == "__main__"
     is_exit = kind == "permanent" or getattr(error, "exit_code", None) == 1
     return not (is_caught_by_script or is_exit)
@@ -103,7 +103,8 @@ def exit_code_for_exception(error: BaseException) -> int:
 def _is_own_device_error(error: BaseException) -> bool:
     if isinstance(error, errors.MissingGpuError):
         return error.is_own
-    # hpctrain's errors may quote another rank's. This rank's own error is then their cause.
+    # An HpctrainError may quote another rank's GPU error, so ignore its text. A GPU error of this
+    # rank appears separately in the exception chain.
     if isinstance(error, errors.HpctrainError) or _is_out_of_memory(error):
         return False
     text = errors.exception_text(error)
@@ -113,7 +114,7 @@ def _is_own_device_error(error: BaseException) -> bool:
 def _is_lost_process(error: BaseException) -> bool:
     if isinstance(error, errors.HpctrainError):
         return error.exit_code == errors.EXIT_PROCESS_LOST
-    # NCCL also passes on this rank's own assertion or lack of memory.
+    # An NCCL error can also wrap this rank's own device-side assertion or out-of-memory error.
     if _is_out_of_memory(error) or "device-side assert triggered" in errors.exception_text(error):
         return False
     return is_peer_failure(error)

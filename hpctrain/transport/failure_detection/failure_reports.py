@@ -1,4 +1,4 @@
-"""Lets a failing rank tell its job script what has happened, which an exit code cannot hold.
+"""Lets a failing rank give its job script more details than an exit code can hold.
 
 Each failing rank writes one small file into a folder that the job script names for the attempt. A
 rank that has only lost a peer writes none. Imports no torch or MPI.
@@ -34,12 +34,12 @@ from hpctrain.transport.failure_detection.failure_kinds import (
 REPORTS_ENV = "HPCTRAIN_REPORTS"
 """Names the attempt's folder of reports. The name ends with "-" and the attempt's number."""
 OPEN_END_FILE = "open-end"
-"""Is among the reports if only the script knows when its training ends."""
+"""A marker file in the reports folder, present if hpctrain does not know when training ends."""
 _KILLED_FILE = "killed"
-"""The job script adds it to the reports when srun says that a rank was killed."""
+"""A marker file that the job script creates when srun reports a killed rank."""
 _POLL_S = 0.1
 _SIMULTANEOUS_S = 1.0
-"""A rank that crashes later than this after the first has only followed it."""
+"""A crash more than this long after the first one counts as its consequence."""
 _WRITE_TIMEOUT_S = 5.0
 _MAX_TRACEBACK_CHARS = 20_000
 
@@ -54,7 +54,7 @@ class FailureReport:
     step: int | None = None
     """The number of completed steps, or None before the first step and after the last."""
     origin: str = ""
-    """The exception's type, file and line. Its message may differ each time, as by an address."""
+    """The exception's type, file and line. The message is left out, since it may vary."""
     traceback: str = ""
     is_after_loop: bool = False
     """True if a training loop has ended, and no other has begun."""
@@ -86,20 +86,24 @@ def record_exit_code(code: int) -> None:
 
 
 def excuse_hidden_errors(excuse: Callable[[BaseException], bool]) -> None:
-    """Give an exit the code 0 if `excuse` accepts the exception that it hides. Local."""
+    """Register a predicate for exceptions that a framework catches and turns into `sys.exit(1)`.
+
+    If `excuse` returns True for such an exception, the exit code becomes 0. Local.
+    """
     _progress.excuse = excuse
 
 
 def record_exit(request: SystemExit) -> None:
-    """Record an exit's code, and in a job also the exception that it hides. Local."""
+    """Record an exit's code and, in a job, any exception that a framework turned into it. Local."""
     known_error = _progress.hidden_error  # `hpctrain run` sees the same exit a second time
     record_exit_code(exit_code_for_exception(request))
-    error = request.__context__ or sys.exc_info()[1]  # it has no context before it is raised
+    # A SystemExit has no `__context__` until it is raised.
+    error = request.__context__ or sys.exc_info()[1]
     # Frameworks such as Hydra catch an exception and call `sys.exit(1)`.
     if request.code == 1 and error and os.environ.get(REPORTS_ENV) and is_hidden_by_exit(error):
         _progress.hidden_error = error
         if error is not known_error and _progress.excuse and _progress.excuse(error):
-            request.code = 0  # an exit handler could no longer change it
+            request.code = 0  # change the code now, since an atexit handler cannot
             record_exit_code(0)
 
 
@@ -122,7 +126,7 @@ def report_failure(error: BaseException) -> None:
 
 
 def report_stall(text: str, kind: FailureKind = "lost") -> None:
-    """Tell the job script, if there is one, that no rank shows life. Local."""
+    """Tell the job script, if there is one, that all ranks have stalled. Local."""
     report = FailureReport(kind, EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
     _call_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
 
@@ -134,9 +138,9 @@ def report_open_end() -> None:
 
 
 def report_crashes() -> None:
-    """In a job, let a fatal signal leave this rank's stacks among the reports. Local."""
+    """In a job, make a fatal signal dump this rank's stacks into the reports folder. Local."""
     if faulthandler.is_enabled():
-        return  # by an earlier call, or by the script, which keeps its own
+        return  # faulthandler is already set up, perhaps by the script; keep its output file
     if file := _create_file(f"{socket.gethostname()}-{os.getpid()}.crash"):
         faulthandler.enable(file)
 
@@ -148,7 +152,7 @@ def report_early_failures() -> None:
     def report_and_exit(
         kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        # init_process_group buffers a hook's output until it returns, and this one may not.
+        # init_process_group buffers stderr until the hook returns, and this hook may exit instead.
         sys.stderr = sys.__stderr__
         print_exception(kind, error, trace)
         report_failure(error)
@@ -187,7 +191,7 @@ def read_reports(folder: Path) -> list[FailureReport]:
         return []
     reports = []
     for path in paths:
-        with suppress(ValueError, TypeError):  # its rank was killed while it wrote
+        with suppress(ValueError, TypeError):  # the rank was killed while writing its report
             reports.append(FailureReport(**json.loads(path.read_bytes())))
     return reports + _read_first_crashes(folder)
 
@@ -223,7 +227,7 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
     origin = type(error).__name__
     if frames := list(traceback.walk_tb(error.__traceback__)):
         frame, line = frames[-1]
-        # Without the folder, which is new in each attempt for compiled code.
+        # Leave out the folder, since compiled code is in a new one in each attempt.
         origin += f" in {Path(frame.f_code.co_filename).name}:{line}"
     text = "".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARS:]
     code = exit_code_for_exception(error)
@@ -232,7 +236,7 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
     host = socket.gethostname()
     _write_report(FailureReport(kind, code, host, step, origin, text, is_after_loop))
     if kind == "device":
-        record_own_node()  # job scripts of 0.4.0 read only this
+        record_own_node()  # job scripts of 0.4.0 read only the file of failed nodes
 
 
 def _report_exit() -> None:
@@ -240,7 +244,8 @@ def _report_exit() -> None:
     if error := _progress.hidden_error:
         report_failure(error)
         if classify_failure(error) == "lost":
-            # Only the exit code tells of a lost peer. The script's own exit handlers have run.
+            # A lost peer produces no report, so only the exit code can tell the job script. The
+            # script's own atexit handlers have already run.
             os._exit(EXIT_PROCESS_LOST)
     elif not _progress.has_trained and not _progress.has_failed:
         _write_report(FailureReport("exit", exit_code=0, host=socket.gethostname()))

@@ -29,7 +29,7 @@ _GOODBYE_TIMEOUT_S = 2.0
 
 
 class HeartbeatRoutes:
-    """One rank's end of the heartbeats. Every method is local.
+    """Sends and receives the heartbeats of one rank. Every method is local.
 
     Args:
         mailbox: The watchdog's own mailbox.
@@ -67,7 +67,7 @@ class HeartbeatRoutes:
         self.departed: set[int] = set()
 
     def beat(self, status: RankProgressStatus) -> None:
-        """Receive what has arrived since the last beat, and send this rank's heartbeats."""
+        """Receive the messages since the last call, and send this rank's heartbeats."""
         heard_root_at_s = self.root_beat_at_s
         senders, statuses = self._receive()
         if self._rank == 0:
@@ -131,9 +131,10 @@ class HeartbeatRoutes:
 
     def _drain_backlog(self) -> Iterator[tuple[int, np.ndarray]]:
         """Yield all waiting messages, also if the main thread has not advanced MPI for long."""
-        # Rank 0 may hear from all ranks; any other hears from one above it and from its members.
+        # Rank 0 may receive from all ranks. Any other rank receives from its relay or rank 0, and a
+        # relay also from the other ranks of its node.
         n_senders = self._size - 1 if self._rank == 0 else 1 + len(self._members)
-        deadline_s = self._clock() + self._heartbeat_s  # new ones may never cease to arrive
+        deadline_s = self._clock() + self._heartbeat_s  # new messages may keep arriving
         empty = 0
         while self._mailbox is not None and empty < min(n_senders, _EMPTY_POLLS):
             messages = self._mailbox.poll()

@@ -1,8 +1,9 @@
 """Tells a rank that works without making steps from one that hangs, for `submit --stall`.
 
-Life is output, or an advance of the script's frames. Those include its libraries, such as the
-evaluation loop of Lightning, but not the packages that poll while they wait. CPU time is no life,
-since a wait for a GPU spins. The watchdog's thread observes all this, so a step pays nothing.
+A "sign of life" is written output, or a change in the script's Python stack frames. These frames
+include libraries, such as Lightning's evaluation loop, but not packages that poll while they wait.
+CPU time does not count, since waiting for a GPU spins. The watchdog's thread makes the
+observations, so they add no work to a training step.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _WORKING_MODULES = (
     "hpctrain.custom_loop.loader.",
     "hpctrain.runs.checkpoint.",
 )
-"""Parts of those packages whose frames advance only with work, such as skipping batches."""
+"""Modules of `_POLLING_PACKAGES` whose frames change only with work, such as skipping batches."""
 
 
 class LifeMonitor:
@@ -75,12 +76,13 @@ class LifeMonitor:
                 return True  # a slow checkpoint has a timeout of its own
             if not is_main and all(map(is_library_frame, own)):
                 continue  # hpctrain's threads and those of a logging service go on during a hang
-            if not (is_main and waits):  # MPI writes to its sockets
+            if not (is_main and waits):  # during a wait, MPI's socket writes would count as output
                 signs.append(_count_output(Path(f"/proc/self/task/{thread.native_id}"), idle_s))
             if own and (is_main or not thread.daemon):
                 frames += own
-                # Watch the function that the script has called: it lasts, while deeper ones may
-                # poll. A stack begins with its innermost frame, so that function is one earlier.
+                # Watch the function that the script has called. Its frame persists during a hang,
+                # while deeper frames may change by polling. The stack is innermost first, so that
+                # frame precedes the script's.
                 called = stack[max(stack.index(own[0]) - 1, 0)]
                 # Mark the frame as seen, with a flag that only tracers read. Storing the frame
                 # instead would keep its tensors alive.
@@ -94,7 +96,8 @@ class LifeMonitor:
 
     def _have_variables_changed(self, frames: list[FrameType]) -> bool:
         """Detect a loop that is always seen in the same native call, such as `loss.item()`."""
-        if self._lifeless_s < self._stall_s / 4:  # ordinary pauses leave the variables unread
+        if self._lifeless_s < self._stall_s / 4:
+            # Do not read variables during ordinary, short pauses.
             return False
         before = self._variables
         self._variables = [hash_variables(frame) for frame in frames]
@@ -122,7 +125,7 @@ def _count_output(task: Path, idle_s: float) -> int:
     Older processes, such as the uploader of a logging service, write during a hang too.
     """
     n_bytes = 0
-    with suppress(OSError):  # it has ended, or the system has no such counters
+    with suppress(OSError):  # the thread has ended, or the system has no such counters
         n_bytes += int((task / "io").read_text().split()[3])  # the value of "wchar"
         for pid in (task / "children").read_text().split():
             child = Path(f"/proc/{pid}/task/{pid}")

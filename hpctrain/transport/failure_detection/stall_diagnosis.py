@@ -42,7 +42,7 @@ class RankProgressStatus:
     has_ended: bool = False
     """True if the rank has reached the end of its script."""
     lifeless_s: float = 0.0
-    """Seconds without a sign of life, from half of the stall limit on; 0 after the last step."""
+    """Seconds without activity, once they reach half of the stall limit; 0 after the last step."""
 
     @property
     def phase_and_step_text(self) -> str:
@@ -177,7 +177,7 @@ def _describe_missing(
 
 
 def _describe_state(beats: Sequence[LastHeartbeat], silent: bool) -> str:
-    """Say where these ranks are, which is the same place for all, and the longest time there."""
+    """Describe the common position of these ranks, and the longest time spent there."""
     status = beats[0].status
     age_s = max(beat.age_s for beat in beats)
     has, does = ("has", "does") if len(beats) == 1 else ("have", "do")

@@ -28,7 +28,8 @@ _SKIPPED = frozenset((sys.stdlib_module_names - {"__main__"}) | {"torch", "numpy
 _LOOP_WRAPPERS = "hpctrain.custom_loop."
 
 _LOCK = threading.Lock()
-# A child that is forked during a read, such as a DataLoader worker, would never collect garbage.
+# Garbage collection is off while stacks are read. A child forked at that moment, such as a
+# DataLoader worker, would never turn it on again, so a fork waits for the lock.
 os.register_at_fork(
     before=_LOCK.acquire, after_in_parent=_LOCK.release, after_in_child=_LOCK.release
 )
@@ -75,7 +76,7 @@ def read_variables(frame: FrameType) -> dict[str, object]:
 def hash_variables(frame: FrameType) -> int:
     """Return a number that changes when a frame assigns its variables. Local."""
     values = read_variables(frame).values()
-    # A new number often gets the address of the last one.
+    # Hash numbers by value, since a new number object often reuses the previous one's address.
     return hash(tuple(value if type(value) in (int, float) else id(value) for value in values))
 
 
@@ -117,7 +118,7 @@ def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bo
 
 
 def is_still_in_same_wait(thread: int) -> bool:
-    """Return True if a thread is in a wait of hpctrain in which an earlier call has seen it. Local.
+    """Return True if a thread is still in the same hpctrain communication call as before. Local.
 
     An evaluation with many short collectives thus does not look like one long wait. The script's
     own calls of torch.distributed do not count, since torch applies their groups' timeouts.
@@ -125,7 +126,7 @@ def is_still_in_same_wait(thread: int) -> bool:
     stacks = get_all_thread_stacks()
     own = stacks.get(thread, [])
     for stack in (own, *_backward_hook_stacks(own, stacks)):
-        for frame in reversed(stack):  # the outermost call lasts while the inner ones poll
+        for frame in reversed(stack):  # the outermost frame persists while inner frames poll
             module = module_name(frame)
             if module.startswith(_OWN_COMM_MODULES) and module != _DISK_IO_MODULE:
                 # The frame is marked by a flag that only tracers read. A reference to it would

@@ -224,7 +224,7 @@ class Watchdog:
     def set_buckets_and_async_mode(
         self, bucket_names: Sequence[str], bucket: Callable[[], int], *, asynchronous: bool
     ) -> None:
-        """Tell the watchdog, before the first step, what it needs to report a hang. Local.
+        """Set the bucket names and training mode for hang reports, before the first step. Local.
 
         Args:
             bucket_names: The names of the gradient buckets, by index.
@@ -282,7 +282,7 @@ class Watchdog:
         self._report_and_abort(exit_code, message)
 
     def _watch_stream(self, device: torch.device) -> None:
-        """Let a subclass time a wait on the GPU. Here, `abort_s` applies wherever a rank waits."""
+        """Do nothing; a subclass may time GPU waits. This class applies `abort_s` to every wait."""
 
     def _heartbeat_loop(self) -> None:
         """Exchange heartbeats and check for stalls until stopped. Runs in the watchdog thread."""
@@ -314,19 +314,23 @@ class Watchdog:
                 self._report_stall_or_abort(self._detect_stall_without_rank0(status))
 
     def _add_lifeless_time(self, status: RankProgressStatus) -> RankProgressStatus:
-        """Add the time without life to a status, and log the stacks at half of its limit."""
+        """Add the inactive time to a status, and log the stacks at half of the stall limit."""
         if not self._record_stall:
             return status
         beat_s = self._heartbeat_s
         lifeless_s = self._life.measure_lifeless_s(status.idle_s, beat_s, waits=status.waits)
         if lifeless_s < self._stall_s / 2 or self.training_step() is None:
             return status
-        if lifeless_s < self._stall_s / 2 + beat_s:  # only at the first beat past the half
+        if lifeless_s < self._stall_s / 2 + beat_s:
+            # Log only at the first heartbeat past half of the limit.
             _log_stacks(status.idle_s)
         return replace(status, lifeless_s=lifeless_s)
 
     def _abort_if_lifeless(self) -> None:
-        """On rank 0, end the attempt if no rank shows life, but later at a known place."""
+        """On rank 0, end the attempt if all ranks have been inactive for the stall limit.
+
+        If an earlier attempt stalled at the same step and line, a longer limit applies.
+        """
         if not self._record_stall:
             return
         statuses = [status for status, _ in self._routes.statuses]
@@ -346,7 +350,7 @@ class Watchdog:
         last_resort = _start_exit_timer(EXIT_PROCESS_LOST)  # the file system may be what hangs
         self._report(f"{text}\nstacks of rank 0:\n{format_all_thread_stacks()}")
         if self._tolerates_stall or self._record_stall(place):
-            if self._tolerates_stall:  # a third attempt would idle for as long
+            if self._tolerates_stall:  # a retry would stall again, so report a permanent failure
                 report_stall(f"the repeated stall (--stall) in {place}", "permanent")
             else:
                 report_stall(text)
@@ -364,7 +368,7 @@ class Watchdog:
         last_resort.cancel()
 
     def _find_unresponsive_ranks(self) -> tuple[str, list[int]] | None:
-        """Return the ranks whose heartbeat has timed out, if any, after a message about them."""
+        """Return a message and the ranks whose heartbeat has timed out, or else None."""
         if self._heartbeat_timeout_s is None:
             return None
         rank = self._comm.rank
@@ -376,7 +380,7 @@ class Watchdog:
             }
         else:
             beat_at_s = {0: self._routes.root_beat_at_s}
-            if rank > 1:  # the others wait longer, so that rank 1 reports it for all
+            if rank > 1:  # higher ranks wait longer, so that only rank 1 reports the loss of rank 0
                 limit_s += 3 * self._heartbeat_s
         lost = [
             other

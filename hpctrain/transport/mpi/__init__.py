@@ -75,7 +75,7 @@ def start() -> MpiCommunicator:
         return _MpiState.world
     use_private_compile_caches()
     raise_open_file_limit()
-    # These refuse a wrong value before any rank can wait for this one.
+    # Validate the timeout variables now, before any other rank can be waiting for this one.
     read_node_timeout_s()
     read_exit_timeout_s()
 
@@ -90,7 +90,7 @@ def start() -> MpiCommunicator:
     world = _make_world_communicator(comm)
     _MpiState.world = world
     _MpiState.comm = comm
-    if world.algorithm != _UNKNOWN_ALLREDUCE:  # which has a warning of its own
+    if world.algorithm != _UNKNOWN_ALLREDUCE:  # `_warn_if_ring_is_lost` covers the unknown case
         _warn_unless_ring(world.algorithm, "the all-reduce")
 
     is_alone = launch.family == "none"
@@ -130,7 +130,7 @@ def _initialize_mpi(library: str, launcher_family: str) -> None:
         tuning.variables.update(ring.variables | ring.eager_limit)
     _MpiState.mpich_ring = ring
     if MPI.Is_initialized():
-        # The script came first, and the library reads its settings only once.
+        # The script has initialized MPI already, and the library reads its settings only once.
         _warn_if_ring_is_lost(tuning)
         return
 
@@ -150,7 +150,9 @@ def _initialize_mpi(library: str, launcher_family: str) -> None:
 
 
 def _claim_launcher_socket() -> None:
-    """Keep MPICH's connection to the launcher, which serves one process, from subprocesses. Local.
+    """Keep subprocesses from inheriting MPICH's socket to the launcher. Local.
+
+    The socket can serve only one process.
 
     Raises:
         BackendError: This process lacks the connection, so MPI_Init would abort. It does not run

@@ -154,7 +154,7 @@ class MpiCommunicator(CommunicatorBase):
         self.is_simulated = False
         self._comm = comm
         self._untimed = TrafficCounter()
-        """Takes the waits for a broadcast's chunks, since the broadcast is timed as a whole."""
+        """A dummy counter for waits on broadcast chunks, since a broadcast is timed as a whole."""
         self._rounds = max((self.size - 1).bit_length(), 1)
         """The depth of a collective over a binary tree."""
         self._pacer = TransferPacer()
@@ -181,7 +181,7 @@ class MpiCommunicator(CommunicatorBase):
         chunk_size = min(eager_elements, large_counts.MAX_COUNT)
         ring_from_bytes = max(RING_FROM_BYTES, self.size * MIN_BLOCK_BYTES)
         own_ring = self._own_ring
-        if ring := self.mpich_ring:  # a resume may have changed it
+        if ring := self.mpich_ring:  # check on every call, since a resume may change the mode
             own_ring = ring.applies(self.topology.n_nodes)
             if ring.mode == "always":
                 ring_from_bytes = RING_FROM_BYTES
@@ -248,7 +248,7 @@ class MpiCommunicator(CommunicatorBase):
         return MpiRequestHandle(request, self.ledger, *buffers, rounds=self._rounds)
 
     def _start_pairwise(self, sent: Sequence[np.ndarray], recv: np.ndarray) -> AsyncOpHandle:
-        """Send `sent[r]` to every rank r, and receive its r-th of `recv`; count no bytes."""
+        """Send `sent[r]` to every rank r, and receive slice r of `recv` from it; count no bytes."""
         parts = np.split(as_uint8_view(recv), self.size)
         # Each rank begins with another peer, so that they do not all send to rank 0 first.
         peers = [(self.rank + shift) % self.size for shift in range(self.size)]
@@ -367,11 +367,13 @@ class MpiCommunicator(CommunicatorBase):
         handles = []
         for part in split_into_segments(as_uint8_view(buffer)):
             self._resource.unmatched -= 1
-            # Intel MPI may drop a message for an empty buffer silently. One byte reveals it.
+            # Intel MPI may silently drop a message sent to an empty buffer. A one-byte buffer
+            # exposes the size mismatch.
             target = part if len(part) else np.empty(1, np.uint8)
             try:
                 request = self._comm.Irecv((target, MPI.BYTE), source, tag)
-            except MPI.Exception as error:  # MPICH checks a message that has arrived at once
+            except MPI.Exception as error:
+                # MPICH raises here if an oversized message has already arrived.
                 if error.Get_error_class() != MPI.ERR_TRUNCATE:
                     raise
                 raise _size_mismatch("more", len(part)) from None

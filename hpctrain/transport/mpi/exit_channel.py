@@ -13,7 +13,7 @@ import numpy as np
 from hpctrain.transport.mpi.load_library import MPI
 
 _POLL_S = 0.001
-"""Short, because a ring all-reduce over n ranks may need one poll for each of its 2 n steps."""
+"""The interval is short, since a ring over n ranks may need a poll for each of its 2 n steps."""
 _PROBE_INTERVAL_S = 0.01
 _NUM_PROBES = 5
 """MPI may need several calls before it sees a message that has arrived."""
@@ -61,7 +61,7 @@ class ExitChannel:
     def wait_for_end(self, code: int, timeout_s: float = math.inf) -> bool:
         """Return True if the programs of all ranks end in time, with any code. Collective."""
         if self._end_request is None:
-            self._end_code[0] = code % 256  # as the operating system shortens it
+            self._end_code[0] = code % 256  # the operating system keeps only the lowest 8 bits
             self._end_request = self._end_comm.Iallreduce(MPI.IN_PLACE, self._end_code, MPI.MAX)
         if not _wait(self._end_request, timeout_s):
             return False

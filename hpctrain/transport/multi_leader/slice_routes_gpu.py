@@ -1,4 +1,7 @@
-"""Moves messages on a GPU along the routes of `slice_routes.py`, for gradients and for rounds.
+"""Moves GPU tensors along the routes of `slice_routes.py`, to sum gradients or model updates.
+
+A vector has one slice per rank. A slice's leader is the rank that sums it for a group of ranks, and
+a hop is one phase of sending slices to their leaders.
 
 Each hop is one all-to-all with unequal parts, so the groups need no process groups of their own,
 and may differ in size. A rank also sends to itself, so that all summands arrive in one tensor.
@@ -19,7 +22,7 @@ ExchangeRows = Callable[[Tensor, list[int], list[int]], Tensor]
 
 
 class GpuHop:
-    """One hop, before which a rank holds H slices. It leads L of them, with M summands each.
+    """One rank's part in a hop. The rank holds H slices, and leads L of them, with M summands each.
 
     A message is a row of B bytes, and slices are in ascending order. Construction is local.
 
@@ -53,7 +56,7 @@ class GpuHop:
 
 
 class _Peers:
-    """Sorts rows by the rank at their other end, as an all-to-all needs, and back."""
+    """The permutation that sorts rows by peer rank, as an all-to-all needs, and its inverse."""
 
     def __init__(self, rank_of_row: Sequence[int], size: int, device: torch.device) -> None:
         self.counts: list[int] = np.bincount(rank_of_row, minlength=size).tolist()

@@ -4,6 +4,9 @@ A message is a row of a matrix, and all rows for one peer travel together. A ran
 itself, so that all summands arrive in one matrix.
 
 Shapes: M ranks and slices, G groups, L slices that this rank leads, B elements of a row.
+
+Rank s owns slice s of a vector. A slice's leader is the rank that sums it for a group of ranks, and
+a hop is one phase of messages.
 """
 
 from __future__ import annotations
