@@ -9,9 +9,9 @@
     critical   k* B, k* the largest k with loss(j) <= loss(1) + tolerance for all j <= k
     scale      noise_scale_factor = k* B / (B_S - 1), for [batch] kind = "goodput"
 
-The first branch is what the run itself would do. Micro-batches stay as they are, so memory does
-not grow. Once a branch is too large no larger one is trained; one whose loss or gradient is inf or
-NaN is too large.
+A branch is one trial training, and the first uses the run's own batch size B. B_S is the gradient
+diversity. Micro-batches stay as they are, so memory does not grow. Once a branch is too large no
+larger one is trained; one whose loss or gradient is inf or NaN is too large.
 
 Source: Merrill et al. 2025, arXiv 2505.23971: branches of 2e9 tokens, an exponential average with
 weight 1/2, a tolerance of 0.01, the learning rate times k for SGD and times sqrt(k) for Adam.

@@ -268,7 +268,7 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
 
 
 def _drop_open_steps(run: Path, points: list[StepMetrics]) -> list[StepMetrics]:
-    """Leave out the steps of an unfinished run that must wait, since W&B cannot go back a step."""
+    """Leave out the steps that may still get metrics, since W&B cannot add to an earlier step."""
     config = load_checkpoint_config(run, "")
     may_log_late = config is not None and bool(config.sync) and not config.is_asynchronous
     points_with_loss = [point for point in points if "train/loss" in point.values]
@@ -277,7 +277,7 @@ def _drop_open_steps(run: Path, points: list[StepMetrics]) -> list[StepMetrics]:
     if points_with_loss and points_with_loss[-1].has_late_loss:
         # The next loss may belong to any step after this one.
         return [point for point in points[:-1] if point.step <= points_with_loss[-1].step]
-    return points[:-1]  # an evaluation of that step may follow
+    return points[:-1]  # an evaluation of the last step may still be logged
 
 
 def upload_until_run_ends(

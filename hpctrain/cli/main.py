@@ -176,7 +176,7 @@ def __getattr__(name: str) -> Any:
     """Build `app`, the typer app with all commands, only for those who ask for it."""
     if name == "app":
         return _build_app(_ALL_COMMANDS)
-    # This function replaces the one through which other modules provide their moved names.
+    # Also resolve names that have moved to other modules, so that old imports keep working.
     return import_moved_name(__name__, name)
 
 
@@ -206,7 +206,8 @@ def run_command_line(arguments: list[str]) -> int:
         user_argv = arguments[separator + 1 :]
         arguments = arguments[:separator]
     if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
-        # One rank per node, since mounts differ by node. Rank 0 warns first, usually for all.
+        # One rank per node watches for a hung startup, since mounts differ by node. Rank 0 warns
+        # first, because its warning usually applies to all nodes.
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S
         startup_timeout.arm_startup_timeout(lambda text: print_to_real_stderr(rank, text), wait_s)
     try:

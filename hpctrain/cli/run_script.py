@@ -86,11 +86,11 @@ def run(
     if walltime is not None:
         walltime_s = parse_duration_option("--walltime", walltime)
         os.environ[WALLTIME_VAR] = str(walltime_s)
-    if os.environ.get("HPCTRAIN_CODE"):  # other runs are spared the imports
+    if os.environ.get("HPCTRAIN_CODE"):  # only a job with frozen code needs this import
         from hpctrain.launch.frozen_code import use_frozen_code
 
-        use_frozen_code(in_this_process=bool(own))  # a parent records the code in env.json
-    # The hook sees how the script ends, also before its own import of hpctrain.
+        use_frozen_code(in_this_process=bool(own))  # a supervising process writes env.json
+    # The startup hook records how the script ends, even if that is before it imports hpctrain.
     os.environ["HPCTRAIN_REPORT_START"] = "1"
     add_startup_hook()
     use_private_compile_caches()
@@ -132,4 +132,5 @@ def _export_torchrun_env(env: dict[str, str]) -> None:
         print_to_stderr(f"--ddp overwrites {', '.join(overwritten)}")
     os.environ.update(env)
     if os.environ.get("CUDA_VISIBLE_DEVICES") == "" or not any(map(glob, _ACCELERATOR_FILES)):
-        os.environ.setdefault("ACCELERATE_USE_CPU", "true")  # or its ranks form no process group
+        # Without this variable, Accelerate creates no process group on CPUs.
+        os.environ.setdefault("ACCELERATE_USE_CPU", "true")

@@ -46,7 +46,8 @@ def train(
     from hpctrain.config.loader import load_config
     from hpctrain.units import parse_duration_option
 
-    if walltime is not None:  # refused before torch is loaded, which takes seconds
+    if walltime is not None:
+        # Reject a bad value before importing torch, which takes seconds.
         parse_duration_option("--walltime", walltime)
     start_mpi_if_first()
     # Garbage collection during the imports would cost each rank 0.3 s and find nothing.

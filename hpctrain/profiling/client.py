@@ -142,7 +142,8 @@ def _wait_for_last_files(run: Path, request: ProfileRequest) -> None:
 
 def _has_all_answers(run: Path, request: ProfileRequest) -> bool:
     try:
-        names = set(os.listdir(request.folder(run)))  # NFS would cache that a name is missing
+        # List the folder instead of testing each file, since NFS caches that a name is missing.
+        names = set(os.listdir(request.folder(run)))
     except OSError:
         return False
     return all(

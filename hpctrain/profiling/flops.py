@@ -53,7 +53,9 @@ def count_flops(trace: Trace) -> FlopCount:
             counted.add(event)
 
     uncounted = set()
-    explained = set(counted)  # and their callers: aten::linear only calls aten::addmm
+    # These events need not be listed as uncounted. The loop adds their callers, because an operator
+    # such as aten::linear only calls a counted one, aten::addmm.
+    explained = set(counted)
     for event in reversed(events):  # inner events come before their callers
         if event not in explained and _may_be_costly(event):
             uncounted.add(event.name)
@@ -109,7 +111,7 @@ def _count_convolution(shapes: list[list[int]], arguments: list[str]) -> int:
     inputs, weight = (torch.empty(shape, device="meta") for shape in shapes[:2])
     # In aten::convolution, these six follow the input, the weight and the bias.
     stride, padding, dilation, transposed, extra, groups = map(ast.literal_eval, arguments[3:9])
-    # A trace lacks the shapes of results.
+    # A trace lacks output shapes, so run the convolution on meta tensors to find the shape.
     output = torch.convolution(
         inputs, weight, None, stride, padding, dilation, transposed, extra, groups
     )

@@ -30,7 +30,7 @@ def subtract(intervals: Iterable[Interval], removed: Iterable[Interval]) -> list
                 remaining.append((start, hole_start))
             start = max(start, hole_end)
             if hole_end > end:
-                break  # it may reach into the next interval too
+                break  # the hole may reach into the next interval too
             holes.pop()
         if start < end:
             remaining.append((start, end))

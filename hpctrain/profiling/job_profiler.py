@@ -1,9 +1,10 @@
 """Answers `hpctrain profile` inside a running job.
 
-A thread of rank 0 finds the request. Rank 0 puts its code into the control all-reduce, and the
-ranks that it names keep sending the code until they are done. So all ranks know for how long their
-times are distorted, without a further collective. Every failure becomes an answer to the command,
-and none reaches the training loop. The job only writes the trace; the command analyzes it.
+A thread of rank 0 finds the request file. Rank 0 encodes the request as one number, its code, and
+adds it to the training loop's control all-reduce. The requested ranks keep sending the code until
+they are done, so all ranks know for how long profiling distorts their step times, without a further
+collective. Every failure is reported to the command, and none reaches the training loop. The job
+only writes the trace; the command analyzes it.
 """
 
 from __future__ import annotations
@@ -32,11 +33,17 @@ _STARTUP_STEPS = 5
 _SETTLING_STEPS = 3
 """Steps after a recording that still count as distorted, since a GPU's times are read late."""
 _MIN_TIME_LEFT_S = 120.0
-"""Closer to the job's time limit, the pause at the end of a recording could cost the checkpoint."""
+"""Requests are refused with less job time left than this, because the pause for writing the trace
+could leave no time for the final checkpoint.
+"""
 _MIN_TIMEOUT_S = 60.0
-"""A shorter timeout could take that pause for a hang. The largest recording paused for 25 s."""
+"""Requests are refused if the job has a shorter timeout, which could mistake the pause for writing
+the trace for a hang. The largest recording paused for 25 s.
+"""
 _MAX_BATCHES_TO_FIRST_UPDATE = 256
-"""A loop with no optimizer step in this many batches updates by hand, and each batch is a step."""
+"""A loop with no optimizer step in this many batches is assumed to update its parameters manually.
+Each batch then counts as a step.
+"""
 _WRITER_TIMEOUT_S = 10.0
 _TRACE_NAME = "trace.json"
 _COPY_BUFFER_BYTES = 1 << 20
@@ -59,9 +66,11 @@ class JobProfiler:
         self.after_pause: Callable[[], None] = lambda: None
         """Called between two steps, after a recording has been started or written."""
         self._found_code = 0
-        """The request that rank 0 has taken, and that has not yet come back from an all-reduce."""
+        """The code of the request that rank 0 has taken, and that has not yet come back from an
+        all-reduce.
+        """
         self._agreed_code = 0
-        """The request that the latest all-reduce has carried; 0 if there is none."""
+        """The code of the request that the latest all-reduce has carried; 0 if there is none."""
         self._request: ProfileRequest | None = None
         """The request that this rank has yet to answer."""
         self._recording: Recording | None = None
@@ -86,7 +95,9 @@ class JobProfiler:
         request = read_request(self._run, self._attempt)
         try:
             file.unlink()
-        except OSError:  # it was withdrawn, or would be answered again and again
+        except OSError:
+            # Either the request was withdrawn, or its file cannot be removed and would trigger a
+            # recording again and again.
             return
         if request is None:
             log.warning("removed %s, which was damaged or meant for an earlier attempt", file)
@@ -113,7 +124,7 @@ class JobProfiler:
 
     @property
     def code_for_allreduce(self) -> int:
-        """The request that this rank announces or works on; 0 if there is none."""
+        """The code of the request that this rank announces or works on; 0 if there is none."""
         if self._request or self._steps_to_settle:
             return self._agreed_code
         return self._found_code
@@ -168,7 +179,10 @@ class JobProfiler:
             self._steps_to_settle -= 1
 
     def finish(self, reason: str) -> None:
-        """Answer the open request, if any, with the steps so far; `reason` says why it is early."""
+        """Answer the open request, if any, with the steps recorded so far.
+
+        `reason` says why the recording ends early, and is "" if it is complete.
+        """
         request = self._request
         recording = self._recording
         if request is None:
@@ -187,9 +201,9 @@ class JobProfiler:
         self._write_in_background(answer)
 
     def close(self) -> None:
-        """Drop a recording that a failure has left, and wait briefly for the answer's file."""
+        """Discard a recording that is still active, and wait briefly for the writer thread."""
         if self._recording and self._recording.is_own_thread:
-            with suppress(Exception):  # it must not hide the failure
+            with suppress(Exception):  # an error here must not hide the job's own failure
                 self._recording.abandon()
         self._recording = None
         self.finish("the job ended")
@@ -202,7 +216,7 @@ class JobProfiler:
         writer = threading.Thread(target=write, name="profile writer", daemon=True)
         try:
             writer.start()
-        except RuntimeError:  # the process may have no further thread, or Python is exiting
+        except RuntimeError:  # the thread limit is reached, or Python is exiting
             write()
         else:
             self._writer = writer

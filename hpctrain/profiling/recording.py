@@ -1,4 +1,4 @@
-"""One session of `torch.profiler`, which gives way to a profiler of the script.
+"""One session of `torch.profiler`, which stops if the user's script starts its own profiler.
 
 It adds no hook to a module and no dispatch mode, since either would recompile a compiled model.
 """
@@ -24,8 +24,10 @@ from hpctrain.transport import profile_marks
 _TAIL_BYTES = 8192
 """The end of a trace file that is searched for "traceName", the last key that torch writes."""
 _GIVE_WAY_TIMEOUT_S = 600.0
-"""How long another thread's profiler waits. Native code in the main thread may be waiting for that
-thread, and a job recovers from a crash, but not from such a deadlock."""
+"""The longest time that a profiler in another thread waits for this recording to stop. The main
+thread may be blocked on that thread in native code. Starting a second profiler may then crash the
+process, but a job recovers from a crash, and not from a deadlock.
+"""
 
 
 class Recording:
@@ -54,7 +56,8 @@ class Recording:
         self._profiler = torch.profiler.profile(activities=activities, record_shapes=True)
         with ExitStack() as stack:
             stack.callback(self._has_stopped.set)
-            # This comes first and is undone last, because two profilers at once crash the process.
+            # Patch torch so that starting another profiler stops this one. The patch is applied
+            # first and removed last, because two active profilers crash the process.
             for owner, name in torch_compat.profiler_start_methods():
                 method = getattr(owner, name)
                 stack.callback(setattr, owner, name, method)
@@ -90,7 +93,7 @@ class Recording:
             self.n_steps += 1
 
     def stop(self, reason: str) -> None:
-        """Wait for the GPU and stop. `reason` says why that is earlier than asked, or is ""."""
+        """Wait for the GPU and stop. `reason` says why the recording ends early, or is ""."""
         with self._cleanup:
             facts = {"steps": self.n_steps, "ended_early": reason, "uses_gpu": self._uses_gpu}
             self._profiler.add_metadata_json("hpctrain", json.dumps(facts))
@@ -132,7 +135,10 @@ class Recording:
 
 
 def _has_other_profiler() -> bool:
-    """Return True if a profiler records, or warms up, which no flag of torch shows."""
+    """Return True if another profiler is recording or warming up.
+
+    torch has no flag for the warm-up, so the existing profiler objects are inspected.
+    """
     if torch_compat.is_profiler_enabled():
         return True
     profilers = _find_instances(torch.autograd.profiler.profile)
@@ -142,7 +148,7 @@ def _has_other_profiler() -> bool:
 def _end_open_ranges() -> None:
     """End the `record_function` blocks that are still open. Ending one twice is harmless.
 
-    One that ended under a later profiler would write into the freed events of this one.
+    A block that ended under a later profiler would write into this profiler's freed events.
     """
     for block in _find_instances(record_function):
         if getattr(block, "record", None) is not None:
@@ -154,7 +160,7 @@ def _find_instances(cls: type) -> list[Any]:
 
 
 def _stop_recording_in_child() -> None:
-    """Keep a loader worker that is forked during a recording from collecting events for good."""
+    """Keep a loader worker that is forked during a recording from collecting events forever."""
     if profile_marks.mark is not nullcontext:
         torch_compat.set_operations_observed(False)
 

@@ -26,8 +26,10 @@ MAX_S = 60.0
 _MAX_GROWTH_BYTES = 256 << 20
 _GPU_GRACE_S = 3.0
 _CPU_GRACE_S = 10.0
-"""torch does not tell the number of events, so the growth of the process stands for it. Batches,
-and on a CPU the activations, grow it too, so the growth counts only after these times."""
+"""The time after which the memory limit applies. torch does not report the number of events, so the
+growth of resident memory serves as an estimate. Batches and CPU activations also increase that
+memory, so the growth is ignored at first.
+"""
 _CHECK_EVERY_S = 0.1
 _SIGNAL = signal.SIGURG
 _UNSAFE_MODULES = (
@@ -77,13 +79,15 @@ def limit_recording(stop: Callable[[str], None], must_give_way: threading.Event)
             elapsed_s = time.monotonic() - started_s
             has_grown = _resident_bytes() - start_bytes > _MAX_GROWTH_BYTES
             if must_give_way.is_set():
-                # The main thread may be joining the waiting one, and only a real signal wakes it.
+                # The main thread may be blocked in `join` on the thread that waits to start its
+                # profiler, and only a real signal wakes it.
                 signal.pthread_kill(main_thread, _SIGNAL)
             elif elapsed_s > MAX_S or (has_grown and elapsed_s > grace_s):
                 is_exceeded.set()
                 _thread.interrupt_main(_SIGNAL)
 
-    handler = torch.compiler.disable(handle)  # it may interrupt a compiled function
+    # The handler may run inside a compiled function, and must not be compiled itself.
+    handler = torch.compiler.disable(handle)
     start = time.monotonic(), _resident_bytes()
     timer = threading.Thread(target=watch, args=start, name="profile limit", daemon=True)
     timer.start()

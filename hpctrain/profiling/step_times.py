@@ -29,11 +29,11 @@ class StepTimes:
     input_s: float | None
     """None if the steps read no DataLoader."""
     operations_s: dict[str, float]
-    """The time of each operation without those inside it; on a GPU, that of its kernels."""
+    """The time of each operation without nested operations; on a GPU, the time of its kernels."""
 
 
 def measure_steps(trace: Trace) -> StepTimes:
-    """Divide the steps of a trace, on the GPU's time line if it has kernels. Pure."""
+    """Break down the mean step time, on the GPU's time line if the trace has kernels. Pure."""
     thread = trace.steps[0].thread
     inputs = [e.interval for e in trace.host if e.name.startswith(_INPUT) and e.thread == thread]
     transfers = [event.interval for event in trace.host if event.name.startswith(_COMMUNICATION)]

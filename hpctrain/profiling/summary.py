@@ -1,4 +1,4 @@
-"""Formats what `hpctrain profile` prints of a trace."""
+"""Formats the summary of a trace that `hpctrain profile` prints."""
 
 from __future__ import annotations
 

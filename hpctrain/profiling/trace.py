@@ -90,7 +90,8 @@ class Trace:
         launches = {}
         for event in self.host:
             stack = stacks[event.thread]
-            middle_us = (event.start_us + event.end_us) / 2  # the ends are rounded
+            # Test nesting by the event's midpoint, because the trace rounds start and end times.
+            middle_us = (event.start_us + event.end_us) / 2
             while stack and stack[-1].end_us <= middle_us:
                 stack.pop()
             if stack:

@@ -20,7 +20,7 @@ DATA_FILE = "data_spec.json"
 
 @dataclass(frozen=True)
 class DataDescription:
-    """What a run has found out about its data, beyond what its config.toml holds."""
+    """The shapes, classes and columns that a run found in its data, which config.toml lacks."""
 
     spec: Spec
     classes: list[str]

@@ -30,7 +30,9 @@ PRETRAINED_DIR = "pretrained"
 _CONFIG_FILE = "config.json"
 _ADAPTER_CONFIG_FILE = "adapter_config.json"
 _CONFIG_FILES = (_CONFIG_FILE, _ADAPTER_CONFIG_FILE)
-"""A folder has one of them. With both, transformers would take model.safetensors for the base."""
+"""A folder has only one of these files. With both, transformers would load model.safetensors as the
+adapter's base model.
+"""
 _ADAPTER_NAMES_FILE = "adapter_names.json"
 """Maps peft's name for each tensor of the adapter to its name in model.safetensors."""
 
@@ -101,7 +103,8 @@ def _save_adapter_config(module: Any, folder: Path) -> None:
             "the model has several adapters, or one whose tensors peft computes when it saves; "
             "after the run, call hpctrain.load(RUN).save_pretrained(FOLDER)"
         )
-    # Only the model's own method completes the config, and it writes the untrained weights too.
+    # Only the model's `save_pretrained` writes a complete adapter config. It also writes the
+    # untrained weights, which are deleted again.
     untrained = folder / "untrained"
     module.save_pretrained(untrained)
     next(untrained.rglob(_ADAPTER_CONFIG_FILE)).replace(folder / _ADAPTER_CONFIG_FILE)

@@ -26,7 +26,7 @@ def write_last_failure(run: Path, decision: str, traceback: str) -> None:
         "decision": decision,
         "traceback": traceback,
     }
-    with suppress(OSError):  # the job's log has both too
+    with suppress(OSError):  # the job's log also has the decision and the traceback
         write_atomic(run / _FILE, json.dumps(content, indent=1).encode())
 
 

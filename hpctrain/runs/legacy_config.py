@@ -13,7 +13,7 @@ def drop_legacy_config_defaults(path: Path, text: str, tree: dict[str, Any]) -> 
     """Remove outdated default values from a config.toml written by hpctrain 0.1.0. Local.
 
     That release wrote every default into a run's config.toml, `dense_backend = "horovod"` among
-    them. Its files hold no comment, and the env.json beside them names it.
+    them. Its files hold no comment, and the env.json beside them names the release.
 
     Args:
         path: The configuration file.

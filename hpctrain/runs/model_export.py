@@ -84,7 +84,7 @@ def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     """Write a model's tensors to a safetensors file atomically. Local.
 
     complex128 is written as pairs of float64, (..., 2), because safetensors has no such type. The
-    extra state and the probe of a `SavedModel` become metadata.
+    extra state and the probe (reference outputs) of a `SavedModel` become metadata.
 
     Raises:
         OSError: the file cannot be written.

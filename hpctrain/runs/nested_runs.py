@@ -17,7 +17,9 @@ from hpctrain.runs.status import read_status
 
 TRAININGS_FILE = "trainings"
 SCRIPT_UNFINISHED_FILE = "script-unfinished"
-"""Marks a complete training until its script has ended successfully: others may follow it."""
+"""This file marks a complete training whose script has not yet exited successfully, and may
+therefore start further trainings.
+"""
 
 
 def choose_training_folder(
@@ -80,7 +82,8 @@ def _find_skipped_training(root: Path, begun: set[Path]) -> Path | None:
         status = read_status(folder)
         if status is None or status.state == "complete":
             continue
-        # A script that went on after a failure, as a search does, has given that training up.
+        # If the script continued after a failed training, as a hyperparameter search does, that
+        # training was abandoned on purpose.
         if status.state != "failed" or folder == find_current_training(root):
             return folder
     return None

@@ -38,7 +38,9 @@ ALLOCATION_ENV = "HPCTRAIN_ALLOCATION"
 _USAGE_FILE = "node_hours.json"
 _FORMAT = 1
 _WRITE_INTERVAL_S = 30.0
-"""If rank 0 is killed, the steps of up to this interval count as noticing the failure."""
+"""The interval between writes. If rank 0 is killed, the time since the last write is reported as
+time spent noticing the failure.
+"""
 _FINAL_WRITE_TIMEOUT_S = 5.0
 
 
@@ -115,7 +117,7 @@ class NodeHourMeter:
     Args:
         run: The run folder, whose lease this job holds.
         job: The result of `current_job_node_usage`.
-        get_times: Returns what the attempt has spent its time on so far.
+        get_times: Returns the breakdown of the attempt's time so far.
     """
 
     def __init__(self, run: Path, job: JobNodeUsage, get_times: Callable[[], AttemptTimes]) -> None:

@@ -200,7 +200,8 @@ def _format_gradient_noise(line: Line) -> str:
     parts += [format_noise_estimate(noise), format_sample_efficiency(noise, batch)]
     if noise.resolved and batch > _WASTEFUL_BATCH_FACTOR * noise.b_s:
         parts[-1] += " (a smaller batch would need fewer samples)"
-    if line["measure_share"] is not None:  # a schedule of measurements is not timed
+    if line["measure_share"] is not None:
+        # The share is None if the noise is measured on a fixed schedule, which is not timed.
         parts.append(f"measuring takes {line['measure_share']:.1%}")
     return "".join(f" | {part}" for part in parts)
 

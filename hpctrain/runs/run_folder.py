@@ -169,7 +169,7 @@ class RunFolder:
     def revoke_completion(self, exit_code: int) -> None:
         """Mark a complete run as failed, because its script has failed afterward. Local, rank 0."""
         status = read_status(self.path)
-        # The lock is gone, so another job may have begun meanwhile.
+        # The run folder's lock has been released, so another job may have begun meanwhile.
         if status and status.state == "complete" and status.attempt == self.attempt:
             self._latest = replace(status, state="failed", exit_code=exit_code)
             self._write_latest_status()

@@ -111,12 +111,12 @@ def _infer_run_state(status: RunStatus, job: QueuedJob | None) -> str:
 def _read_last_losses(metrics_path: Path) -> tuple[str, str]:
     """Return the last training and validation loss, if they are near the end of metrics.jsonl."""
     losses: dict[str, str] = {}
-    with suppress(OSError):  # killed before its first line
+    with suppress(OSError):  # the run may have been killed before it logged any metrics
         for _, raw in read_lines_reversed(metrics_path, b'"loss"', _TAIL_BYTES):
             line = drop_mistyped_fields(parse_json_line(raw)) or {}
             if line.get("loss") is not None:
                 losses.setdefault(line["kind"], f"{line['loss']:.4g}")
-            if len(losses) == 2:  # those of "step" and "eval"
+            if len(losses) == 2:  # both the training and the validation loss were found
                 break
     return losses.get("step", UNKNOWN), losses.get("eval", UNKNOWN)
 
@@ -127,7 +127,8 @@ def _queued_job_rows(root: Path, queue: Sequence[QueuedJob], runs: Sequence[Path
     Only jobs that will start a new training run in `root` count; they have a NAME.job folder there.
     """
     started = {run.name for run in runs}
-    arrays = {run.parent.name for run in runs}  # their running tasks have rows of their own
+    # A job array's running tasks have rows of their own, so the array itself needs none.
+    arrays = {run.parent.name for run in runs}
     jobs = {
         job.name: job
         for job in queue

@@ -1,6 +1,7 @@
-"""The content of a model file: the tensors for plain PyTorch, and what `hpctrain.load` adds.
+"""The content of a model file: tensors for plain PyTorch, and metadata for `hpctrain.load`.
 
-Extra state and the probe are in the file's metadata, so that its keys are those of the module.
+The metadata holds the non-tensor state and the probe, which is the model's output for a synthetic
+input and serves to check a rebuilt model. The file's keys are therefore those of the module.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class SavedModel(dict[str, Tensor]):
     """A model's tensors on the host by name, with its other state and its probe."""
 
     extra_text: str = ""
-    """The serialized entries of `state_dict()` that are no tensors; "" if there are none."""
+    """The serialized entries of `state_dict()` that are not tensors; "" if there are none."""
     extra_tensors: tuple[Tensor, ...] = ()
     """The tensors inside these entries."""
     probe: OutputProbe | None = None
@@ -88,7 +89,10 @@ class SavedModel(dict[str, Tensor]):
         return {_METADATA_KEY: json.dumps(content)} if content else {}
 
     def unpack_extra_state(self, current: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Return the entries that are no tensors; objects are restored into `current`'s. Local."""
+        """Return the entries of `state_dict()` that are not tensors. Local.
+
+        Saved objects are restored into the matching objects of the state dict `current`.
+        """
         if not self.extra_text:
             return {}
         return dict(deserialize(self.extra_text, [*self.extra_tensors], current))

@@ -39,7 +39,8 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
         os.set_blocking(descriptor, True)
         return open(descriptor, "rb")
-    if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):  # `open` reports a folder
+    if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode):
+        # `open` rejects a folder itself
         message = f"{path}: is a device, pipe or socket; it must be a regular file"
         raise OversizedOrSpecialFileError(message)
     return open(path, "rb")

@@ -1,4 +1,4 @@
-"""Stores in stalls.json where earlier attempts were restarted because they showed no life."""
+"""Stores in stalls.json the places at which earlier attempts seemed to hang and were restarted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ _FORMAT = 1
 def record_stall(run: Path, place: str) -> bool:
     """Add a stall's step and lines of code to the run folder; return False if it is known. Local.
 
-    All stalls are kept, since two long calls between two checkpoints would otherwise take turns.
+    All stalls are kept. If only the last one were, two long calls between two checkpoints would
+    overwrite each other's record, and each would look new on every attempt.
     """
     path = run / STALLS_FILE
     places = []

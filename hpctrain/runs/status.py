@@ -66,7 +66,8 @@ class RunStatus:
 
 @cache
 def _status_adapter() -> TypeAdapter[RunStatus]:
-    from pydantic import TypeAdapter  # slow, and `hpctrain run` and job scripts rarely need it
+    # pydantic is slow to import, and `hpctrain run` and job scripts rarely need it.
+    from pydantic import TypeAdapter
 
     return TypeAdapter(RunStatus)
 

@@ -255,7 +255,8 @@ def _format_run_state(path: Path, status: RunStatus) -> str:
     resume = f"--out {quote(str(path))} --resume auto"
     command = "the same command" if is_custom_loop_run(path) else resume
     step = manifest.find_newest_step(path / "checkpoints")
-    if step and step >= read_last_step(path):  # as after Ctrl-C, when mpirun soon kills the ranks
+    if step and step >= read_last_step(path):
+        # This happens after Ctrl-C, when mpirun kills the ranks soon after they have saved.
         return f"interrupted, saved at step {step:,}; start it again with {command}"
     return f"killed without notice: {process} is gone; start it again with {command}"
 

@@ -2,8 +2,9 @@
 
     step = compute + (encode + max(transfer - hidden, 0.1 transfer)) / period
 
-All methods share one computing time. Gradient exchanges hide behind the share `overlap` of it,
-apart from their last bucket, and rounds do not. Stragglers and other jobs' traffic are not modeled.
+All methods are assumed to have the same computing time. A gradient exchange, apart from its last
+bucket, overlaps with the share `overlap` of that time. A periodic synchronization of model replicas
+does not overlap. Stragglers and other jobs' traffic are not modeled.
 
 A model that does not fit a GPU is sharded within each node by FSDP2. Its gradients then travel
 after the backward pass, and the time of FSDP2's own collectives counts as computing time.
@@ -61,7 +62,9 @@ class Workload:
     gpu_bytes: int = 0
     """The memory of a GPU. If it is 0, as for CPU ranks, every job counts as fitting."""
     lr_decay: tuple[float, ...] = (1.0,)
-    """The learning rate over its peak in equal parts of the run. OrthoLoCo's period follows it."""
+    """The learning rate divided by its peak, in each of several equal parts of the run. The
+    synchronization period of OrthoLoCo depends on it.
+    """
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,9 @@ class ScalingForecast:
     """The duration of as many steps as dense training needs."""
     certainty: Certainty
     relative_steps: float | None = None
-    """The steps to the loss of dense training, divided by that training's; None if unknown."""
+    """The steps needed to reach dense training's loss, as a multiple of dense training's steps;
+    None if unknown.
+    """
     limit: str = ""
     """Why the method is not advised at this size."""
     extra_bytes: int = 0
@@ -187,8 +192,8 @@ def forecast(
 def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
     """Return the forecast to choose for each node count. Local, pure.
 
-    It is that of the first of `ADVISED_METHODS` that reaches the loss within `MODEL_ERROR` of the
-    fastest. A node count on which no method fits the GPUs has none.
+    The choice is the first of `ADVISED_METHODS` whose time to reach the loss is within
+    `MODEL_ERROR` of the fastest. A node count on which no method fits the GPUs has none.
     """
     chosen = []
     possible = [fc for fc in results if _is_advisable(fc)]
@@ -232,7 +237,7 @@ def crosses_uplinks(network: Network | None, nodes: int) -> bool:
 
 @cache
 def _configure(settings: tuple[str, ...], optimizer: str) -> Run:
-    """Return a configuration with a method, which knows its period and what it checkpoints."""
+    """Return a method's configuration, from which its period and checkpoint size are computed."""
     table = '{kind="sgd", momentum=0.9}' if optimizer == "sgd" else '{kind="adamw"}'
     return load_config(None, [f"optimizer={table}", *settings]).run
 
@@ -256,12 +261,16 @@ def _extra_bytes(work: Workload, network: Network | None, method: Method, nodes:
     """Return the memory that a method adds on each rank."""
     node_memory = method.node_memory
     if method.uses_groups and nodes > 2:
-        # A requeue can bring any switches, so this is the smallest group that "auto" may form.
+        # A requeued job may land under any switches, so assume the smallest group of nodes that the
+        # "auto" grouping may form.
         smallest = MIN_GROUP_NODES if nodes >= MERGE_FROM_NODES else 1
-        if network and crosses_uplinks(network, nodes):  # the advised groups leave a last one
+        if network and crosses_uplinks(network, nodes):
+            # With one group per uplink, the remaining nodes may form a smaller last group.
             last_group_nodes = nodes % network.group_nodes
             smallest = min(smallest, last_group_nodes or network.group_nodes)
-        led_slices = min(math.ceil(nodes / smallest) + 1, nodes)  # its turns, and its own slice
+        # The gradient has one slice per node, and a group's nodes take turns exchanging slices with
+        # other groups. A node handles its share of the slices, plus its own slice.
+        led_slices = min(math.ceil(nodes / smallest) + 1, nodes)
         node_memory += method.group_memory * led_slices / nodes
     per_parameter = method.rank_memory + node_memory / work.ranks_per_node
     return round(work.parameters * per_parameter)

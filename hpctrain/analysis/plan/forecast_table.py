@@ -120,7 +120,8 @@ def format_advice(
         yield from _explain_lack_of_memory(unfit, work)
     if not chosen:
         return
-    limits = {fc.method: fc.limit for fc in results if fc.relative_steps}  # of the largest job
+    # The largest job comes last, so its limit is the one that is kept for each method.
+    limits = {fc.method: fc.limit for fc in results if fc.relative_steps}
     for name, limit in limits.items():
         if name not in ADVISED_METHODS:
             yield f"{name} is a research method, and is listed only for comparison"
@@ -132,7 +133,8 @@ def format_advice(
     if any(fc.checkpoint_bytes > large_bytes for fc in chosen):
         yield "checkpoint.compact = true keeps a checkpoint below twice the size of a dense one"
     yield f"These are estimates; within their error of {MODEL_ERROR:.0%}, the simpler method wins."
-    # One recipe serves all node counts of a method, so the largest job decides on the groups.
+    # One set of printed settings serves all node counts of a method, so the largest job decides on
+    # the groups.
     chosen.sort(key=lambda fc: fc.nodes)
     largest = {(fc.method, fc.sharded): fc.nodes for fc in chosen}
     for each, sharded in product(METHODS, (False, True)):
@@ -182,7 +184,8 @@ def _format_recipe(
     """Yield the lines that select a method on up to `nodes` nodes; none for the default."""
     settings = list(method.settings)
     argument = method.argument
-    needs_attach = sharded and nodes > 1 and not method.has_rounds  # which takes no groups
+    # A sharded model exchanges gradients through `hpctrain.attach`, which takes no groups.
+    needs_attach = sharded and nodes > 1 and not method.has_rounds
     if network and method.uses_groups and crosses_uplinks(network, nodes) and not needs_attach:
         settings.append(f"topology.groups=nodes:{network.group_nodes}")
         argument += f', groups="nodes:{network.group_nodes}"'

@@ -1,4 +1,4 @@
-"""The inputs of a forecast, of which the first source to offer a value wins."""
+"""Collects the inputs of a forecast. Each input keeps the first value that is offered for it."""
 
 from __future__ import annotations
 

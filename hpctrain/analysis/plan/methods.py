@@ -36,38 +36,44 @@ class Method:
 
     name: str
     settings: tuple[str, ...]
-    """The overrides that select it in a configuration."""
+    """The overrides that select the method in a configuration."""
     argument: str
-    """The argument that selects it in a call of `track`."""
+    """The argument that selects the method in a call of `track`."""
     pattern: Literal["ring", "slices", "gather", "broadcast"]
     wire_bytes: float
     steps: Mapping[str, float] = field(default_factory=dict)
-    """Its steps to the loss of dense training, relative to that training's, by optimizer."""
+    """The steps needed to reach dense training's loss, as a multiple of dense training's steps, by
+    optimizer.
+    """
     cpu_ns: float = 0.0
     """One core's time to prepare and apply an exchange, which the ranks of a node share."""
     gpu_ns: float = 0.0
-    """Each GPU's time for the same, from its memory traffic at an assumed 1.5 TB/s."""
+    """Each GPU's time to prepare and apply an exchange, from its memory traffic at an assumed 1.5
+    TB/s.
+    """
     node_memory: float = 0.0
-    """Its memory above dense training, which the ranks of a node share."""
+    """The memory needed beyond that of dense training. The ranks of a node divide it among them."""
     rank_memory: float = 0.0
     """Each rank's further memory: the flat gradient of an exchange, beside the buckets of DDP."""
     uses_groups: bool = False
-    """True if it can sum inside groups of nodes first (multi-leader groups)."""
+    """True if the method can sum inside groups of nodes first (multi-leader groups)."""
     max_nodes: Mapping[str, int] = field(default_factory=dict)
-    """The most nodes on which `steps` hold, for the optimizers with which they depend on that."""
+    """The largest node count for which `steps` is valid, for each optimizer with such a limit."""
     group_memory: float = 0.0
-    """The slice leaders' residual and its copy for a rollback, which the nodes of a group share."""
+    """The memory for the error-feedback residual of the exchange between groups, and for its
+    rollback copy. The nodes of a group divide it among them.
+    """
 
     @property
     def has_rounds(self) -> bool:
-        """True if it synchronizes replicas, and False if it exchanges gradients in every step."""
+        """True if the method synchronizes replicas periodically instead of exchanging gradients."""
         return self.argument.startswith("sync=")
 
     def for_sharded_model(self, nodes: int, ranks_per_node: int) -> Method:
         """Return the method with its costs for a model that FSDP2 shards within each node."""
         if nodes == 1:
             return self
-        if self.has_rounds:  # a round copies the shard
+        if self.has_rounds:  # each synchronization copies the shard
             return replace(self, node_memory=self.node_memory + _FLOAT32_BYTES)
         # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
         host_ns = self.cpu_ns / ranks_per_node
@@ -142,7 +148,8 @@ METHODS = (
         group_memory=8.0,
         rank_memory=4.0,
         uses_groups=True,
-        max_nodes={"adamw": 4},  # GPTs matched dense training on 4, and fell behind on 16
+        # GPTs matched the loss of dense training on 4 nodes, and fell behind on 16.
+        max_nodes={"adamw": 4},
     ),
     Method(
         "ortholoco",
@@ -155,7 +162,8 @@ METHODS = (
         gpu_ns=0.07,
         node_memory=10.0,
         uses_groups=True,
-        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 24),  # it held on 24, and fell behind on 32
+        # OrthoLoCo matched the loss of dense training on 24 nodes, and fell behind on 32.
+        max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 24),
     ),
     Method(
         "sparseloco",
@@ -193,7 +201,7 @@ METHODS = (
         max_nodes=dict.fromkeys(_ANY_OPTIMIZER, 4),
     ),
 )
-"""From the method that changes training least to the one that changes it most."""
+"""The methods, ordered from the one that changes training least to the one that changes it most."""
 ADVISED_METHODS = ("dense", "bfloat16", "int4", "ortholoco", "topk")
 """The methods of docs/methods/choosing.md. Of two that are equally fast, the earlier one is chosen.
 

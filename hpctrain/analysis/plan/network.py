@@ -15,7 +15,7 @@ from hpctrain.runs.size_limited_read import OversizedOrSpecialFileError, read_wi
 MALFORMED_JSON_ERRORS = (
     OSError, ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError,
 )  # fmt: skip
-"""What is raised when a JSON file cannot be read, is nested too deeply or has another structure."""
+"""The errors raised by a JSON file that is unreadable, too deeply nested or wrongly structured."""
 _TCP_LATENCY_S = 30e-6
 _UNITS = {"k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
 _LINK = re.compile(
@@ -31,7 +31,7 @@ class NetworkLink:
     latency_s: float
     bytes_per_s: float
     measured_nodes: int = 0
-    """The number of nodes on which it was measured; 0 if it was given."""
+    """The number of nodes on which the link was measured; 0 if it was given."""
 
 
 @dataclass(frozen=True)
@@ -95,7 +95,7 @@ def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
     small, middle, large = sorted(seconds)
     more_bytes = large - middle
     more_s = seconds[large] - seconds[middle]
-    if more_s <= 0:  # noise on a very fast link
+    if more_s <= 0:  # timing noise can hide the difference on a very fast link
         more_bytes = large
         more_s = seconds[large]
     # A small all-reduce takes log2(nodes) rounds of one latency each.

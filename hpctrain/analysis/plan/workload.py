@@ -1,4 +1,4 @@
-"""Collects what a forecast needs from options, a configuration or a run, and says where from."""
+"""Collects a forecast's inputs from options, a configuration or a run, and notes their origins."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ _LAST_LINES = 50
 
 
 def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[str]) -> Workload:
-    """Add to `inputs` what the options left open, and return the workload. Local.
+    """Fill in the inputs that no option has set, and return the workload. Local.
 
     Args:
-        inputs: What the options gave.
+        inputs: The values from the command-line options.
         source: A configuration or a run folder. If it is None and no option describes a model,
             the built-in run is planned.
         settings: Overrides of the configuration.
@@ -85,9 +85,10 @@ def _sample_lr_decay(run: Run) -> tuple[float, ...] | None:
     """Return the schedule's factors in equal parts of the run; None if they depend on the data."""
     if run.lr.schedule not in ("constant", "cosine", "onecycle", "wsd"):
         return None
-    # The run's length may be unknown, and with it the share of the warm-up.
+    # Ignore the warm-up, because its share of the run is unknown if the run's length is.
     lr = run.lr.model_copy(update={"warmup_samples": 0, "warmup_epochs": 0.0})
-    length = 40  # 20 parts of two samples, whose middles are the odd numbers
+    # Sample the midpoints of 20 equal parts. In a run of 40 samples, they are the odd numbers.
+    length = 40
     return tuple(round(lr.decay_at(middle, length, length), 3) for middle in range(1, length, 2))
 
 
@@ -150,7 +151,7 @@ def _count_saved_parameters(checkpoint: Path) -> int | None:
 
 
 def _mean_step(totals: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the mean step of a run that ended before its first line of a step, if it made any."""
+    """Derive a mean step from the "totals" lines, for a run that logged no timed "step" line."""
     if not totals:
         return []
     newest = totals[0]

@@ -56,7 +56,7 @@ def iter_array_batches(model: TrainedModel, source: str) -> Iterator[np.ndarray]
 
 
 def _name_arrays(source: str, trained: Names) -> Names:
-    """Return FILE:NAME for each of the run's inputs. A missing NAME is that of training."""
+    """Return FILE:NAME for each of the run's inputs. NAME defaults to the one used in training."""
     expected = as_list(trained)
     given = [source]
     if len(expected) > 1:

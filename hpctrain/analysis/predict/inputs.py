@@ -115,7 +115,8 @@ def _read_table(
     columns = data.input_columns
     matchable = _find_categories_matched_by_value(config, data, words)
     warned: set[str] = set()
-    # A second reader, because a copied column may be an input too, and "NA" must stay as it is.
+    # The copied columns get their own reader, because they may be model inputs too, and a text such
+    # as "NA" must be copied unchanged.
     verbatim = config.options | {"keep_default_na": False, "na_values": [""]}
     copies = tabular.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS)
     for frame in tabular.iter_table_chunks(path, config.options, words, _TABLE_ROWS):
@@ -159,11 +160,11 @@ def _copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str
 def _find_categories_matched_by_value(
     config: NamedColumns, data: DataDescription, words: dict[str, list[str]]
 ) -> dict[str, list[str]]:
-    """Return, for each column whose codes training read as numbers, the matchable categories."""
+    """Return, by column, the categories that cells match by numeric value instead of by text."""
     if not config.codes_as_numbers:
         return {name: words[name] for name in data.matched_by_value if name in words}
-    # Such a run has not noted which columns pandas read as numbers. In those, a category such as
-    # 01 never occurred, so that its input has a mean of 0.
+    # A run with `codes_as_numbers` did not record which columns pandas read as numbers. In such a
+    # column, a category spelled like 01 never matched, so its one-hot input has a mean of 0.
     matchable = {}
     means = iter(config.mean)
     for name in data.input_columns:
@@ -183,7 +184,8 @@ def _encode_categories(
     With `by_value`, only these categories are known, and cells match them by their value.
     """
     known = inputs if by_value is None else by_value
-    # Parquet's numbers have no spelling, and pandas gives True for TRUE.
+    # Match typed columns by value: Parquet stores numbers without their original text, and pandas
+    # reads TRUE as True.
     is_typed = column.dtype.kind in "biuf" or {*known} == {"False", "True"}
     texts = categorical.match_categories(column, known, by_value=is_typed or by_value is not None)
     unknown = texts[~texts.isin([*known, ""])]

@@ -210,7 +210,7 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
     for column in columns:
         for position in batch.unusable:
             column[position] = None
-    # The true value of a target is often copied to stand beside the prediction.
+    # A copied column may hold the true target, and then needs a name other than the prediction's.
     kept = [f"{name}_input" if name in (key, *names) else name for name in batch.kept]
     header: list[str] = []
     for name in (key, *kept, *names):
@@ -255,7 +255,7 @@ def _name_columns(model: TrainedModel, width: int) -> list[str]:
 
 
 def _write_npy(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:
-    """Write the rows after NumPy's header, which leaves room for their number to grow."""
+    """Append each batch to a .npy file, and update the row count in its padded header in place."""
     count = 0
     for _, values, _ in results:
         header = np.lib.format.header_data_from_array_1_0(np.ascontiguousarray(values))

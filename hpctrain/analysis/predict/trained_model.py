@@ -32,7 +32,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 @dataclass(frozen=True)
 class TrainedModel:
-    """A run's configuration, what it found out about its data, and its module in eval mode."""
+    """A run's configuration, the description of its data, and its module in eval mode."""
 
     run: Run
     data: DataDescription
@@ -83,13 +83,14 @@ def check_configured_run(folder: Path) -> Path:
 def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = True) -> TrainedModel:
     """Build the model as training did, and load the "last" or "best" weights. Local.
 
-    The caller's generators stay as they are. `check` is that of `load`.
+    The caller's random number generators are left unchanged. `check` is described in `load`.
     """
     saved = _read_weights(folder, weights)
     run = with_saved_class_labels(run, folder)
     with preserve_generators():
         data = read_data_description(folder) or _describe_training_data(folder, run)
-        GLOBAL_RNGS.seed(run.seed)  # what the model draws and does not save must be the same
+        # Random values that the model creates but does not save must match those of training.
+        GLOBAL_RNGS.seed(run.seed)
         module = run.model.rebuild(data.spec)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
@@ -115,7 +116,8 @@ def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> None:
             if is_complex and name in state and not state[name].is_complex():
                 state[name] = torch.view_as_complex(state[name])
         if type(module).load_state_dict is nn.Module.load_state_dict:
-            # The models of neuraloperator add this key, and a module around them refuses it.
+            # The models of neuraloperator add this key, and the default `load_state_dict` rejects
+            # it.
             state.pop("_metadata", None)
         module.load_state_dict(state)
     except (RuntimeError, ValueError) as error:

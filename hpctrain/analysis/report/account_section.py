@@ -16,7 +16,7 @@ from hpctrain.units import UNKNOWN, format_duration
 
 _HEADS = ("attempt", "job", "began", "in the queue", "nodes", "duration", "steps", "end")
 _MAX_TIME_LINES = 8
-"""A report of more runs, such as a sweep, gives only their accounts."""
+"""A report of more runs than this, such as a sweep, omits the time lines of their attempts."""
 
 
 def render_accounts(runs: Sequence[RunHistory]) -> Iterator[str]:

@@ -156,7 +156,7 @@ def _draw_curve(axes: Axes, curve: ChartCurve) -> None:
     for mark in curve.marks:
         axes.axvline(mark, color=color, linewidth=1, linestyle=":")
     if curve.labels:
-        # A mean of labels means nothing: keep each label once per part of the axis.
+        # Identifiers cannot be averaged, so keep each one once per bucket of the x axis.
         part = np.floor((x - x[0]) * MAX_POINTS / (np.ptp(x) or 1.0))
         _, rows = np.unique(np.stack([part, y]), axis=1, return_index=True)
         axes.plot(x[rows], y[rows], linestyle="none", marker="o", markersize=3, color=color)

@@ -73,7 +73,7 @@ def build_comparison_table(
 
     Args:
         histories: The runs.
-        by: The metric of that value, such as "-f1" if lower is better; "" for the default.
+        by: The metric to compare by, such as "-f1" if lower is better; "" for the default.
         settings: Include the differing settings.
 
     Raises:

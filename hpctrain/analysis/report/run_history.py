@@ -118,7 +118,7 @@ class RunHistory:
         return {axis: float(columns[axis][first]) for axis in AXES}
 
     def _metric_series(self, metric: str) -> tuple[Columns, np.ndarray]:
-        """Return a metric's logged values, after the columns that say when each was logged.
+        """Return the columns that say when a metric was logged, and the metric's values.
 
         Those columns hold the step, samples, seconds and gigabytes sent.
         """
@@ -140,7 +140,7 @@ class RunHistory:
         return column
 
     def nominal_batch_sizes(self) -> np.ndarray:
-        """Return the intended batch size at each logged step, ignoring epochs' short ends. Local.
+        """Return the intended batch size at each logged step, ignoring partial batches. Local.
 
         A user's own training loop does not log intended sizes, so there a smaller batch that ends
         an epoch counts as the size before it.
@@ -220,7 +220,7 @@ def _series_to_arrays(series: Series) -> dict[str, Pair]:
 
 
 def _read_batch_size_log(path: Path) -> list[tuple[int, float]]:
-    with suppress(OSError):  # a script has none
+    with suppress(OSError):  # a custom training loop writes no batch_plan.jsonl
         rows = read_jsonl(path)
         plan = [(row.get("step", 0), float_or_nan(row.get("batch_global"))) for row in rows]
         return [(at, size) for at, size in plan if isfinite(size) and isfinite(float_or_nan(at))]
@@ -244,7 +244,8 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
     """
     weights = _steps_per_row(steps["step"])
     means = {name: steps[name] for name in SUMMED_FIELDS}
-    if not np.isfinite(means["step_s"]).any():  # an older script has only the time of each line
+    if not np.isfinite(means["step_s"]).any():
+        # Custom loops of earlier releases logged no step time, so derive it from the timestamps.
         elapsed = np.diff(steps["time_s"], prepend=nan)
         is_same_attempt = np.diff(steps["attempt"], prepend=nan) == 0
         means["step_s"] = np.where(is_same_attempt, elapsed, nan) / np.maximum(weights, 1.0)

@@ -1,6 +1,6 @@
 """Draws a run's attempts on a time line, with the training loss across them.
 
-The attempts stand back to back, because days in the queue would otherwise hide them.
+The attempts are drawn without gaps, because days in the queue would make them too narrow to see.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ PART_COLORS = {
 """The number of each part's color on the page."""
 _UNITS_S = {"hours": 3600, "minutes": 60}
 _MIN_UNITS = 5
-"""The axis takes the largest unit of which it spans more than this many."""
+"""The time axis uses the largest unit in which its length exceeds this number."""
 _LABEL_HEIGHT = 0.93
 _BAR_HEIGHT = 0.08
 _MIN_LABELED_SHARE = 0.02
-"""The numbers of narrower attempts would overlap."""
+"""An attempt narrower than this share of the axis gets no label, since labels would overlap."""
 
 
 def render_time_line(attempts: Sequence[Attempt], steps: Columns) -> str:

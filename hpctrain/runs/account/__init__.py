@@ -1,1 +1,1 @@
-"""Divides the node-hours of a run, over all its attempts. Imports no torch or MPI."""
+"""Breaks down a run's node-hours by activity, over all its launches. Imports no torch or MPI."""

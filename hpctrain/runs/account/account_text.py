@@ -1,4 +1,7 @@
-"""Formats a run's account for `hpctrain status`, the summary at the end and the report."""
+"""Formats a run's account, which is the breakdown of its node-hours by activity.
+
+The text appears in `hpctrain status`, in the summary at the end of training and in the report.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from hpctrain.runs.account.run_account import LABELS, RunAccount
 from hpctrain.units import format_duration, format_node_hours
 
 _MIN_UNEXPLAINED = 0.0005
-"""A smaller share would be printed as 0.0%."""
+"""Unexplained time below this share is left out, because it would be printed as 0.0%."""
 
 
 def format_account(account: RunAccount) -> list[str]:
@@ -23,7 +26,10 @@ def format_account(account: RunAccount) -> list[str]:
 
 
 def format_headline(account: RunAccount) -> str:
-    """Return the share of the node-hours that trained, of a run that has attempts. Local, pure."""
+    """Return a line with the run's node-hours and the share spent on training. Local, pure.
+
+    The run must have at least one attempt.
+    """
     count = len(account.attempts)
     attempts = "1 attempt" if count == 1 else f"{count} attempts"
     allocated = format_node_hours(3600 * account.node_hours)

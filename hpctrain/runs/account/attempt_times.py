@@ -1,4 +1,4 @@
-"""What rank 0 measures during one attempt, and stores in the attempt's node_hours.json."""
+"""The times that rank 0 measures during one attempt (launch) and stores in node_hours.json."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class CheckpointTime(NamedTuple):
 
 @dataclass
 class AttemptTimes:
-    """The division of one attempt's time on rank 0, from `began_s` to `progress_s`."""
+    """The breakdown of one attempt's time on rank 0, from `began_s` to `progress_s`."""
 
     nodes: int
     """The nodes that train, without spare nodes."""
@@ -32,7 +32,7 @@ class AttemptTimes:
     """The step of the checkpoint from which the attempt resumed."""
     last_step: int = 0
     follows_training: bool = False
-    """True if an earlier training of this process has counted the start of the job."""
+    """True if an earlier training in this process has already counted the job's start-up time."""
     submitted_s: float | None = None
     """The Unix time at which `hpctrain submit` queued the job, if it did."""
     seconds: dict[Activity, float] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""Joins what rank 0 and the job script have recorded, and divides the time of each attempt.
+"""Breaks down the time of each attempt, from the records of rank 0 and of the job script.
 
     job starts   process starts   first step        last progress   the job script has decided
         |---------- start-up ---------|-- steps, stalls, ... --|-- noticing a failure --|
@@ -48,14 +48,14 @@ class Attempt:
     """The last progress of rank 0."""
     ended_s: float
     end: str
-    """Why it has ended, or "running"."""
+    """The reason why the attempt has ended, or "running"."""
     has_failed: bool
     is_end_known: bool
-    """False if it has vanished without notice, so that `ended_s` is its last heartbeat."""
+    """False if the attempt died without a recorded end, so that `ended_s` is its last heartbeat."""
     first_step: int | None = None
     last_step: int | None = None
     queue_s: float | None = 0.0
-    """The time that it waited in the queue; None if that was not measured."""
+    """The time that the job waited in the queue; None if that was not measured."""
     seconds: dict[str, float] = field(default_factory=dict)
     """The duration of each of the `PARTS`."""
     step_parts: dict[str, float] = field(default_factory=dict)
@@ -73,12 +73,14 @@ class _Record:
     is_running: bool = False
 
     def shares_allocation(self, other: JobNodeUsage) -> bool:
-        """A requeued job keeps its id, so only its start tells its allocations apart."""
+        """Compare the job id and the start time, because a requeued job keeps its id."""
         return (self.usage.job, self.usage.began_s) == (other.job, other.began_s)
 
 
 def read_attempts(run: Path) -> tuple[list[Attempt], list[JobNodeUsage]]:
-    """Return a run's attempts, oldest first, and those that did not divide their time. Local.
+    """Return a run's attempts, oldest first. Local.
+
+    The second result is the node usage of the attempts that recorded no breakdown of their time.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the records.
@@ -104,7 +106,7 @@ def _read_records(run: Path) -> tuple[list[_Record], list[JobNodeUsage]]:
     by_claim = {}
     for claim, (usage, times) in read_attempt_files(run).items():
         by_claim[claim] = _Record(claim, usage)
-        with suppress(ValueError):  # releases before 0.5.0 stored none
+        with suppress(ValueError):  # releases before 0.5.0 stored no times
             by_claim[claim].times = adapter.validate_python(times)
     records = [record for record in by_claim.values() if record.times]
     undivided = [record.usage for record in by_claim.values() if not record.times]
@@ -113,16 +115,19 @@ def _read_records(run: Path) -> tuple[list[_Record], list[JobNodeUsage]]:
         record = by_claim.get(end.claim)
         if record and record.launch_end is None and record.shares_allocation(end.usage):
             record.launch_end = end
-        else:  # it has ended before it could lock the folder
+        else:
+            # This launch ended before it could lock the run folder.
             records.append(_Record(end.claim, end.usage, launch_end=end))
-    records.sort(key=lambda record: record.claim)  # stable, so each follows the lease that it saw
+    # A launch that never locked the folder carries the previous attempt's lease number; the stable
+    # sort keeps it after that attempt.
+    records.sort(key=lambda record: record.claim)
     if records and records[-1].launch_end is None:
         records[-1].is_running = find_lock_owner(run) is not None
     return records, undivided
 
 
 def _divide_attempt(record: _Record) -> Attempt:
-    """Divide the time of an attempt, except its steps, as if it were the first of its job."""
+    """Break down an attempt's time outside its steps, as if it were its job's first attempt."""
     usage = record.usage
     launch_end = record.launch_end
     times = record.times
@@ -139,7 +144,8 @@ def _divide_attempt(record: _Record) -> Attempt:
     ended_s = max(usage.seen_s, times.progress_s)
     end = times.outcome or "failed or was killed"
     if record.is_running:
-        ended_s = times.progress_s  # what it does now shows only when that has ended
+        # The current phase is recorded only when it ends, so count up to the last progress.
+        ended_s = times.progress_s
         end = times.outcome or "running"
     elif launch_end:
         ended_s = max(ended_s, launch_end.usage.seen_s)
@@ -171,7 +177,10 @@ def _divide_attempt(record: _Record) -> Attempt:
 
 
 def _join_attempts(before: _Record, earlier: Attempt, after: _Record, later: Attempt) -> None:
-    """Account for the time between two consecutive attempts."""
+    """Account for the time between two consecutive attempts, and update both in place.
+
+    `before` is the record of the attempt `earlier`, and `after` is the record of `later`.
+    """
     if not before.shares_allocation(after.usage):
         was_requeued = before.launch_end is not None and before.launch_end.requeues
         is_submitted_anew = later.queue_s is not None and later.job != earlier.job

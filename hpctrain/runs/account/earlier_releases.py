@@ -1,4 +1,4 @@
-"""Reads the times that releases before 0.5.0 recorded, which add up to no whole account."""
+"""Reads the times that releases before 0.5.0 recorded, which cover only part of the node-hours."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ EARLIER_LABELS = {
 def read_earlier_times(
     run: Path, later: Sequence[Attempt], undivided: Sequence[JobNodeUsage], *, reads_metrics: bool
 ) -> dict[str, float]:
-    """Return those of "node_hours" and the `EARLIER_LABELS` that were recorded. Local.
+    """Return the recorded times, under "node_hours" and the keys of `EARLIER_LABELS`. Local.
 
     Args:
         run: The run folder.
-        later: The attempts that have divided their own time.
+        later: The attempts that recorded a breakdown of their time.
         undivided: The allocations of the other attempts.
         reads_metrics: False to return only the node-hours.
     """
@@ -56,7 +56,7 @@ def read_earlier_times(
 
 def _sum_field(metrics: Path, name: str, before_s: float) -> float:
     total = 0.0
-    with suppress(OSError):  # a folder that has checkpoints only
+    with suppress(OSError):  # the run folder may have no metrics file
         for _, raw in read_lines_reversed(metrics, f'"{name}"'.encode()):
             line = drop_mistyped_fields(parse_json_line(raw)) or {}
             if (line.get("time_s") or 0.0) < before_s:

@@ -3,7 +3,7 @@
     NAME.job/submissions.jsonl    one line for each job that `hpctrain submit` has queued
     RUN/launches.jsonl            one line for each attempt that a job script has seen end
 
-A line that cannot be written leaves its time unmeasured, and never ends a job.
+If a line cannot be written, its time is reported as not measured, and the job continues.
 """
 
 from __future__ import annotations
@@ -35,14 +35,16 @@ class LaunchEnd:
     """The end of an attempt as its job script saw it, after any pause and probe of the nodes."""
 
     usage: JobNodeUsage
-    """The job, up to this moment."""
+    """The job's node usage up to the end of the attempt."""
     claim: int
-    """The number of the latest lease, which is an earlier attempt's if this one took none."""
+    """The number of the latest lease (lock) on the run folder. If this attempt never locked the
+    folder, the number belongs to an earlier attempt.
+    """
     active_nodes: int
     reason: str
     requeues: bool
     hit_time_limit: bool = False
-    """Releases before 0.6.0 did not record it."""
+    """Releases before 0.6.0 did not record this field."""
 
 
 def record_submission_time(job_folder: Path, job_id: str) -> None:
@@ -79,7 +81,8 @@ def read_launch_ends(run: Path) -> list[LaunchEnd]:
     Raises:
         NewerFormatError: A newer hpctrain wrote the file.
     """
-    from pydantic import TypeAdapter  # slow to import, and job scripts only write
+    # pydantic is slow to import, and job scripts use only this module's writing functions.
+    from pydantic import TypeAdapter
 
     adapter = TypeAdapter(LaunchEnd)
     ends = []

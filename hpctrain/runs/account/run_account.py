@@ -17,7 +17,7 @@ LABELS = PARTS | {"spare_nodes": "idle spare nodes", "unexplained": "unexplained
 STEP_PARTS = ("input", "communication", "computing")
 _HOUR_S = 3600
 _MIN_OVERHEAD = 0.05
-"""A smaller share of the node-hours is not worth a change of settings."""
+"""An overhead of at most this share of the node-hours gets no advice."""
 _ADVICE = {
     "repeated_steps": "save more often, with {every}",
     "startup": "every attempt pays it",
@@ -52,7 +52,8 @@ class RunAccount:
     node_hours: float
     """The allocation of the `attempts`, including spare nodes."""
     trained_share: float | None
-    """The share of the node-hours in steps that counted; None if no steps were measured."""
+    """The share of the node-hours in steps whose results were kept; None if no steps were measured.
+    """
     parts: dict[str, float]
     """The node-hours of each of the `LABELS`."""
     step_shares: dict[str, float | None]
@@ -63,7 +64,7 @@ class RunAccount:
     """A sentence that names the largest overhead and its remedy; "" if it is small."""
     attempts: list[Attempt]
     earlier_releases: dict[str, float]
-    """What attempts of releases before 0.5.0 have recorded. It is in no other field."""
+    """The times that releases before 0.5.0 recorded. No other field includes them."""
 
 
 def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:

@@ -169,10 +169,10 @@ def write_error_class(number: int | None) -> type[WriteError]:
 
 @contextmanager
 def raise_transient_read_errors(path: Path) -> Iterator[None]:
-    """Turn a failure of the file system into an error that nothing mistakes for damage. Local.
+    """Raise temporary file system failures as errors distinct from a damaged file. Local.
 
     Raises:
-        TransientIOError: The block has failed for such a reason while it read `path`.
+        TransientIOError: The file system failed while the block read `path`.
     """
     try:
         yield
@@ -188,7 +188,7 @@ def raise_transient_read_errors(path: Path) -> Iterator[None]:
 def file_mode(path: Path, *, follow_symlinks: bool = True) -> int:
     """Return the `st_mode` of a path, or 0 if nothing is there. Local.
 
-    Since Python 3.14, `Path.exists` and its like answer False after an I/O error too.
+    Since Python 3.14, `Path.exists` and similar methods return False after an I/O error too.
 
     Raises:
         OSError: The file system cannot tell.

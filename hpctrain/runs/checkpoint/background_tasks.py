@@ -44,11 +44,12 @@ def run_in_background(work: Callable[[], _T]) -> Future[_T]:
 
 
 def _start_or_run(name: str, work: Callable[[], None]) -> threading.Thread | None:
-    # Daemon: a run that dies of an error must not wait for a slow disk.
+    # The thread is a daemon, because a run that dies of an error must not wait for a slow disk.
     thread = threading.Thread(target=work, name=name, daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread for a checkpoint at exit
+    except RuntimeError:
+        # Python 3.12 cannot start a thread during interpreter exit, so do the work in this one.
         work()
         return None
     return thread
@@ -99,7 +100,8 @@ class CheckpointTaskRunner:
         The caller all-reduces them with max, so that all ranks learn the state of the background
         work. The first value is negated, so that its maximum is that of the slowest rank.
         """
-        done = self._last_finished  # read first: a task records its failure before its end
+        # Read this before the failure code, since a task records a failure before it finishes.
+        done = self._last_finished
         return float(-done), float(self._failure_code)
 
     def all_ranks_finished(self, progress: float) -> bool:

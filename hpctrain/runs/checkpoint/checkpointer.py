@@ -119,7 +119,9 @@ class Checkpointer:
         self.finite_check: NonFiniteCheck | None = None
         """Prevents a state with inf or NaN from being saved."""
         self.may_recover = False
-        """True if training continues after inf or NaN, as when a leader restores a replica."""
+        """True if training continues after inf or NaN, for example because a diverged model replica
+        is reset to the best one (the leader).
+        """
         self._diverged = False
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
@@ -255,10 +257,11 @@ class Checkpointer:
     def should_save_final(self, step: int, *, stopped: bool, moved: bool = False) -> bool:
         """Return True if a final checkpoint must be written when training ends at `step`. Local.
 
-        It does if it `stopped` early, if `at_end` is set, if the previous checkpoint failed, or if
-        one is still postponed. Call it again afterwards: a checkpoint that hit a full disk is
-        retried once, after those that it replaces have been deleted. `moved` means that the state
-        has changed since the last checkpoint without a step. The result is identical on all ranks.
+        A checkpoint is needed if training `stopped` early, if `at_end` is set, if the previous
+        checkpoint failed, or if one is still postponed. Call it again afterwards: a checkpoint that
+        hit a full disk is retried once, after those that it replaces have been deleted. `moved`
+        means that the state has changed since the last checkpoint without a step. The result is
+        identical on all ranks.
         """
         if moved:
             self._n_final_saves = 1
@@ -335,11 +338,12 @@ class Checkpointer:
             write_snapshot(snapshot, self._temp_folder)
         finally:
             eviction.result()
-            # Its error takes precedence: a full disk would delete old checkpoints for a retry.
+            # An inf or NaN error must replace a write error, because a full disk would cause old
+            # checkpoints to be deleted for a retry.
             check.result()
 
     def _evict_previous_checkpoint(self) -> None:
-        """Drop this rank's last files from the page cache, so that the new ones reuse its pages."""
+        """Drop this rank's previous checkpoint from the page cache, to make room for the next."""
         if self.saved_step is None or not hasattr(os, "posix_fadvise"):
             return
         folder = self.folder / manifest.step_folder_name(self.saved_step)
@@ -379,7 +383,7 @@ class Checkpointer:
         try:
             self._delete_old_checkpoints(self.config.keep)
         except OSError as error:
-            # The new checkpoint is complete; too many old ones are no reason to call it failed.
+            # The new checkpoint is complete, so a failed deletion does not fail the save.
             log.warning("an old checkpoint could not be deleted: %s", error)
 
     def _discard_checkpoint(self) -> None:

@@ -1,4 +1,4 @@
-"""Reduces the training state to what a resume on another number of nodes would keep.
+"""Shrinks the training state for a checkpoint, as a resume on another number of nodes would.
 
 The replicas' parameters and optimizer states become their mean, and the error-feedback residuals
 their sum, so the size of the checkpoint does not depend on the number of replicas. Every vector

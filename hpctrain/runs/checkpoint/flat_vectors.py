@@ -19,7 +19,7 @@ PieceReader = Callable[[slice], Tensor]
 
 
 class PieceSum:
-    """The weighted sum of pieces of one flat vector. It reads only what is asked for. Local.
+    """The weighted sum of pieces of one flat vector. Only requested slices are read. Local.
 
     Args:
         pieces: For each piece its ranges, a function that reads it, and its weight.
@@ -82,7 +82,7 @@ def parse_flat_vector_layout(entry: dict[str, Any]) -> FlatVectorLayout | None:
 
 
 def _with_offsets(spans: Sequence[StridedRange]) -> Iterator[tuple[StridedRange, int]]:
-    """Yield each range with the position at which it begins in the tensor that holds all."""
+    """Yield each range with its offset in the tensor that concatenates all the ranges."""
     offset = 0
     for span in spans:
         yield span, offset

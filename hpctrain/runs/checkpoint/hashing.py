@@ -17,7 +17,8 @@ _MAX_WAITING_CHUNKS = 8
 def hash_chunks(chunks: Iterable[bytes | memoryview]) -> dict[str, Any]:
     """Return `{"bytes": size, "sha256": hex digest}` of consecutive chunks of bytes. Local.
 
-    A chunk is hashed while the iterator produces the next ones, so it must not reuse their memory.
+    A chunk is hashed while the iterator produces the next ones, so the iterator must not reuse
+    their memory.
     """
     digest = hashlib.sha256()
     waiting: Queue[bytes | memoryview | None] = Queue(_MAX_WAITING_CHUNKS)
@@ -27,7 +28,8 @@ def hash_chunks(chunks: Iterable[bytes | memoryview]) -> dict[str, Any]:
             digest.update(chunk)
 
     thread = Thread(target=hash_waiting_chunks, name="hashing a checkpoint", daemon=True)
-    with suppress(RuntimeError):  # Python 3.12 starts no thread for a checkpoint at exit
+    with suppress(RuntimeError):
+        # Python 3.12 cannot start a thread during interpreter exit. This thread then hashes.
         thread.start()
     submit = waiting.put if thread.is_alive() else digest.update
     size_bytes = 0

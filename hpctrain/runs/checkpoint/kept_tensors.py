@@ -1,4 +1,4 @@
-"""Keeps tensors from the reading that verifies a checkpoint, so that loading need not read them.
+"""Caches the tensors read while verifying a checkpoint, so that loading need not reread them.
 
 At the same world size, a rank verifies the files that it wrote. Their tensors take as much memory
 as the host buffers for its next checkpoint, which are allocated only after the resume.
@@ -28,7 +28,7 @@ _MAX_HEADER_BYTES = 100_000_000
 class TensorKeeper:
     """Hashes this rank's checkpoint files, and keeps their tensors. Local.
 
-    Only the reader of a checkpoint that has passed the verification on all ranks asks for them.
+    The kept tensors are used only after the checkpoint has passed verification on all ranks.
     """
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class TensorKeeper:
     def release(self) -> None:
         """Free the tensors that were not loaded, and return freed memory to the system."""
         self.kept.clear()
-        # glibc would hold it back, and a GPU's pinned buffers could not reuse it.
+        # glibc would otherwise keep the freed memory, and pinned host buffers could not reuse it.
         if hasattr(LIBC, "malloc_trim"):
             LIBC.malloc_trim(0)
 

@@ -71,9 +71,9 @@ _LEFTOVER_RE = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
 _MEMBER_FILE_RE = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
 
 FileHasher = Callable[[Path], dict[str, Any]]
-"""A function that does what `hash_file` does, and may keep what it reads."""
+"""A replacement for `hash_file`, which may also cache the file's contents."""
 FileCheck = Callable[[Path, dict[str, Any]], None]
-"""A function that does what `check_files` does, possibly with the help of other ranks."""
+"""A replacement for `check_files`, which may divide the work among the ranks."""
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ def list_checkpoints(folder: Path) -> list[Path]:
     for path in paths:
         if match := _COMPLETE_RE.fullmatch(path.name):
             step, old_suffix = match.groups()
-            # Of two of the same step the one without ".old" comes first: it is the newer.
+            # Of two checkpoints of the same step, the one without ".old" is newer and comes first.
             order.append((int(step), old_suffix is None, path))
     return [path for _, _, path in sorted(order, reverse=True)]
 
@@ -278,7 +278,7 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
     """
     fsync_folder(temporary)
     final = temporary.with_name(step_folder_name(step))
-    if file_mode(final):  # it exists
+    if file_mode(final):  # a checkpoint of this step exists already
         old = final.with_name(f"{final.name}.old-{attempt}")
         final.rename(old)
         temporary.rename(final)

@@ -2,7 +2,7 @@
 
 Each tensor follows its resize rule (hpctrain/state.py). Floats are added in float64 and rounded
 once. Every function is collective if its `SharedReads` is: for a mean, each rank then adds up the
-files that belong to it, and an all-reduce adds the rest.
+files that belong to it, and an all-reduce combines the ranks' partial sums.
 """
 
 from __future__ import annotations
@@ -150,7 +150,7 @@ class Resharder:
         if 0 not in own:  # this rank adds only zeros to the all-reduce
             return self._sum_or_mean(key, first, {}, n_writers=1)
         entry = own[0]
-        # Another rank of its replica may have written it.
+        # Another rank of rank 0's replica may have written the tensor.
         return self._sum_or_mean(key, first, {entry.get("owner", 0): entry}, n_writers=1)
 
     def _sum_or_mean(
@@ -184,7 +184,7 @@ class Resharder:
         return total.to(dtype)
 
     def fits_as_saved(self, entry: dict[str, Any], target: Placed) -> bool:
-        """Return True if this rank's own saved piece of a flat vector is what it needs. Local."""
+        """Return True if this rank's saved piece of a flat vector needs no resharding. Local."""
         saved = parse_flat_vector_layout(entry)
         wanted = target.pieces
         if saved is None or wanted is None:
@@ -211,7 +211,7 @@ class Resharder:
             if not entries:
                 continue
             target = targets.get(key)
-            # A rank that does not need the vector could not help to read it later.
+            # Lazy reading is collective, so it works only if every rank needs the vector.
             if key.partition("/")[0] in self.lazy and all(self.shared.gather(key in targets)):
                 result[key] = self._defer_flat_vector(key, targets[key])
                 continue
@@ -230,7 +230,8 @@ class Resharder:
         assert target.pieces is not None
         shape = [flat_vectors.count_elements(target.pieces.spans)]
         entry = {"placement": "pieces", "resize": target.resize, "shape": shape}
-        # Neither the present values nor the metadata of all old ranks stay in memory until then.
+        # Use an empty placeholder and gather the metadata again in `read`, so that the closure
+        # keeps neither the current values nor the metadata of all old ranks in memory.
         wanted = Placed(torch.empty(0, device="cpu"), "pieces", target.resize, target.pieces)
 
         def read() -> Tensor:
@@ -239,7 +240,10 @@ class Resharder:
         return self._defer(key, read, entry, target.pieces)
 
     def _load_flat_vector(self, key: str, entries: _Entries, target: Placed | None) -> Tensor:
-        """Return this rank's ranges of one vector; without a `target`, only help the others."""
+        """Return this rank's ranges of one vector.
+
+        A rank without a `target` only takes part in the collectives that the other ranks need.
+        """
         first = next(iter(entries.values()))
         no_ranges = FlatVectorLayout(party=0, parties=1, spans=())
         wanted = target.pieces if target and target.pieces else no_ranges
@@ -256,7 +260,8 @@ class Resharder:
             if groups is None or entry["pieces"]["party"] in groups
         }
         writers = [entry.get("owner", old) for old, entry in sources.items()]
-        # Ranks with equal claims need the same sum, which only one of them reads.
+        # A claim identifies the sum that a rank needs. Of the ranks with equal claims, only one
+        # reads the files, and it broadcasts the result.
         claim = "all-reduce" if uses_allreduce else digest((writers, wanted.spans, spans, factor))
         claims = self.shared.gather(claim)
         if "all-reduce" in claims:  # if one rank needs the sum over all groups, all ranks help
@@ -297,7 +302,10 @@ class Resharder:
         return None, 1 / n_old  # the mean of all old groups
 
     def _sum_of(self, key: str, entries: _Entries, writers: range) -> PieceSum:
-        """Return the sum of the pieces that `writers` have written, each as often as it is used."""
+        """Return the sum of the pieces in the files of `writers`.
+
+        Each piece is weighted by the number of old ranks that shared it.
+        """
         uses = Counter(entry.get("owner", old) for old, entry in entries.items())
         by_writer = {entry.get("owner", old): entry for old, entry in entries.items()}
         pieces = []
@@ -313,10 +321,11 @@ class Resharder:
 
 
 def abridge_entry(entry: dict[str, Any]) -> dict[str, Any]:
-    """Return what all ranks need of a tensor's metadata, with the end of its ranges. Local, pure.
+    """Shorten a tensor's metadata for an all-gather, and add the end of its ranges. Local, pure.
 
-    The ranges of a group's own vector stay in their file, for the few ranks that read this vector.
-    A slice leader has one for each slice of each bucket, which makes gigabytes in a large job.
+    If each group of ranks has its own vector, the list of ranges is dropped, and the few ranks that
+    need it read it from the file. A rank can have one range for each slice of each gradient bucket,
+    so gathering all lists would take gigabytes in a large job.
     """
     if entry["placement"] != "pieces":
         return entry

@@ -55,7 +55,7 @@ class _SavedTensor:
 
     @property
     def sharing_label(self) -> str:
-        """A label of the tensors that the same ranks need, or "" for a rank's own tensor."""
+        """A label that groups tensors needed by the same ranks, or "" for an unshared tensor."""
         placement = self.entry["placement"]
         is_shared = placement == "replicated" or "owner" in self.entry
         return f"{self.key.partition('/')[0]}/{placement}" if is_shared else ""
@@ -132,7 +132,7 @@ def load_checkpoint_states(
                 targets[key] = placed
     layouts = _apply_rank_overrides(files, saved, parts)
     tensors = _load_as_saved(files, shared, saved, layouts, lazy)
-    # A rank with a layout of its own may use other tensors of that component than the rest.
+    # Lazy reads are collective, so exclude components whose tensor names may differ by rank.
     uneven = shared.merge(dict.fromkeys(layouts))
     resharder = replace(resharder, lazy=set(lazy) - uneven.keys())
     if not same_size or new_replicas != old_replicas:
@@ -145,7 +145,7 @@ def load_checkpoint_states(
 
 
 def _check_same_components(folder: Path, saved: Collection[str], now: Collection[str]) -> None:
-    """Raise `ConfigError` if the checkpoint has other components than the run, where it has any."""
+    """Raise `ConfigError` if the saved components differ from `now`, unless `now` is empty."""
     if missing := sorted(set(now) - set(saved)):
         raise ConfigError(
             f"{folder}: holds no state of {', '.join(missing)}, which this run needs. Resume with "
@@ -240,7 +240,7 @@ def _load_as_saved(
         if among := sharers.get(tensor.sharing_label):
             like = entry["shape"], dtype_of(entry)
             reads[key] = partial(shared.read_once, key, reads[key], like, among, tensor.writer or 0)
-    # Sorted, because ranks must read in the same order whatever else each of them has.
+    # The keys are sorted, because all ranks must read their shared tensors in the same order.
     values = {key: reads[key]() for key in sorted(saved) if key.partition("/")[0] not in lazy}
     loaded: dict[str, Placed] = {}
     for key, tensor in saved.items():

@@ -1,4 +1,4 @@
-"""The collectives through which ranks share what each of them has read from a checkpoint."""
+"""The collectives through which ranks share the checkpoint data that each of them has read."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class SharedReads:
                 )
 
     def ranks_that_agree(self, claims: Mapping[str, str]) -> dict[str, list[int]]:
-        """Return, for each of this rank's claims, the ranks that make the same one."""
+        """Return, for each label in `claims`, the ranks that pass the same value as this rank."""
         by_rank = self.gather(claims)
         return {
             label: [rank for rank, other in enumerate(by_rank) if other.get(label) == claim]

@@ -39,7 +39,7 @@ class CheckpointSize:
 
         Args:
             setting: How the user chooses a compact checkpoint.
-            per: What the sizes refer to, such as " per billion parameters".
+            per: The unit of the sizes, such as " per billion parameters".
         """
         if self.exact < max(_LARGE_BYTES, _WORTH_COMPACTING * self.compact):
             return ""
@@ -64,7 +64,8 @@ def extrapolate_size(parts: Mapping[str, State], size: int) -> CheckpointSize:
     exact = compact = 0.0
     for part, state in parts.items():
         for placed in state.tensors.values():
-            # Of the `copies` in the job, a compact checkpoint keeps those of only one group.
+            # The job holds `copies` such tensors, spread over `groups` groups of ranks. A compact
+            # checkpoint keeps only one group's share.
             copies = {"replicated": 1, "replica": n_replicas}.get(placed.placement, size)
             groups = placed.pieces.parties if placed.pieces else 1
             if placed.placement == "replica" or (placed.is_common and not placed.pieces):

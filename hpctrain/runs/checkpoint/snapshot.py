@@ -65,9 +65,9 @@ class CheckpointSnapshot:
 class CheckpointHostBuffers:
     """Reusable host buffers into which a rank copies its tensors for asynchronous checkpointing.
 
-    This costs the rank one copy of what it writes, while it trains. Allocating for every
-    checkpoint would make the stall many times longer (160 MB on CPU: 0.43 s against 0.008 s, mostly
-    spent by the system clearing pages) and rule out pinned copies on CUDA.
+    This costs the rank one copy of the tensors that it writes, while it trains. Allocating for
+    every checkpoint would make the stall many times longer (160 MB on CPU: 0.43 s against 0.008 s,
+    mostly spent by the system clearing pages) and rule out pinned copies on CUDA.
     """
 
     def __init__(self, rank: int, size: int) -> None:

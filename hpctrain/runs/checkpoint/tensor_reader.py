@@ -80,7 +80,8 @@ class CheckpointReader:
     ) -> Tensor:
         """Read a tensor, or the slice `where` of its elements, into new host memory.
 
-        It is in the file of the rank `writer`, or for None in the file of replicated tensors.
+        The tensor is in the file of the rank `writer`, or for None in the file of replicated
+        tensors.
         """
         with raise_transient_read_errors(self.folder):
             return self._read_from_file(writer, key, entry, where)
@@ -88,8 +89,9 @@ class CheckpointReader:
     def _read_from_file(
         self, writer: int | None, key: str, entry: dict[str, Any], where: slice | None
     ) -> Tensor:
-        # Not `safe_open`, which maps the file: its pages would count as this process's memory, and
-        # reading one after the checkpoint has been deleted on NFS ends the process.
+        # `safe_open` is avoided because it memory-maps the file: its pages would count as this
+        # process's memory, and reading one after the checkpoint has been deleted on NFS ends the
+        # process.
         name = manifest.REPLICATED_FILE
         if writer is not None:
             name = f"{manifest.rank_file_stem(writer)}.safetensors"

@@ -1,6 +1,6 @@
 """Writes a safetensors file in chunks, so that hashing, writing and the disk's work overlap.
 
-The library's `save_file` shows nothing of a file before it has written all of it.
+The library's `save_file` writes the whole file in one call, so hashing could only start afterward.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from hpctrain.runs.checkpoint.tensor_reader import as_chunks
 
 try:
     from safetensors import TensorSpec
-except ImportError as error:  # a training script gets here without the command line's diagnosis
+except ImportError as error:
+    # A training script bypasses the command line's check for outdated packages, so check here.
     from hpctrain.compat.outdated_packages import describe_outdated_packages
 
     raise ImportError(describe_outdated_packages() or error.msg) from error

@@ -22,7 +22,7 @@ FILE_BYTES = 1 << 26
 
 _MAY_DIFFER = ("buffer.", f"{EXTRA}.", f"{LOCAL}.")
 _Group = tuple[str, str]
-"""A component, and what shares some of its tensors: "replicated", "replica" or "common"."""
+"""A component's name, and how its tensors are shared: "replicated", "replica" or "common"."""
 
 
 def digest(value: object) -> str:
@@ -45,7 +45,7 @@ def file_numbers(tensors: Mapping[str, Placed]) -> dict[str, int]:
 
 
 def spread_over_nodes(ranks: Sequence[int], topology: Topology) -> list[int]:
-    """Order ranks so that every node has its turn before any has a second one. Local."""
+    """Order ranks round-robin over the nodes, by their local rank. Local."""
     return sorted(ranks, key=lambda rank: topology.local_ranks[rank])
 
 
@@ -60,7 +60,7 @@ def assign_writers(
         checksums: The checksums that are known already, by component and tensor name.
 
     Returns:
-        The states, and whether any rank has given up a tensor or taken one over.
+        The states, and whether at least two ranks hold equal copies of a group of tensors.
     """
     groups = dict(_shared_groups(parts))
     # A claim is a hash of a group's tensors. Ranks with the same claim hold equal copies.
@@ -93,7 +93,10 @@ def assign_writers(
 
 
 def predict_own_tensors(comm: Communicator, parts: Mapping[str, State]) -> dict[str, State]:
-    """Return the states as `assign_writers` will, less the tensors it cannot foresee. Local."""
+    """Predict the states that `assign_writers` will return, without communication. Local.
+
+    Tensors marked `is_common` are left out, because their writers depend on the ranks' checksums.
+    """
     groups = dict(_shared_groups(parts))
     holders = {
         (part, kind): _ranks_with_copies(comm, parts, kind)

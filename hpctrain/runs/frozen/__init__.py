@@ -1,1 +1,1 @@
-"""The source files that `hpctrain submit` froze: reading, importing and comparing them."""
+"""Reads, imports and compares frozen code: the source snapshot that `hpctrain submit` takes."""

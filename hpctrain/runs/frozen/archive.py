@@ -1,4 +1,4 @@
-"""Reads an archive of frozen source files.
+"""Reads an archive of frozen source files, which is the snapshot that `hpctrain submit` takes.
 
 The archive is a zip file, so that people can look into it. It holds the sources and a manifest, and
 its comment is a checksum of all bytes before it. Paths below the folder of the submission are
@@ -117,7 +117,8 @@ def compute_checksum(archive: bytes) -> bytes:
 def read_own_file(path: str) -> bytes:
     """Read a file that decides which code runs. Local.
 
-    Whoever may write to the job's folder can replace the file, but then owns it.
+    The file must belong to this user. Another user with write access to the job's folder could
+    replace the file, but would then be its owner.
 
     Raises:
         ArchiveError: The file is missing, unreadable or another user's.

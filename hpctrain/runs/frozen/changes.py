@@ -49,7 +49,8 @@ def record_code_and_packages(folder: Path, attempt: int) -> dict[str, Any]:
     }
     facts: dict[str, Any] = {"package_changes": changes}
     if code := get_active_code():
-        entries["git"] = code.manifest["git"]  # the working tree may have moved on
+        # The working tree may have changed since the submission, so use the archive's git state.
+        entries["git"] = code.manifest["git"]
         entries["code"] = {
             "archive": code.path,
             "in_use": True,
@@ -163,7 +164,8 @@ def _find_unfrozen_modules(code: FrozenCode) -> list[str]:
             continue
         package = module_name.partition(".")[0]
         if LIBRARY_FOLDERS.intersection(file.split(os.sep)):
-            installed.add(package)  # with the submodules that it generates elsewhere
+            # This also excludes the submodules that the package generates in other folders.
+            installed.add(package)
             continue
         if code.has_file(file):
             continue

@@ -1,6 +1,6 @@
 """Selects the configuration files of a script, which are not frozen but checked for changes.
 
-It goes by names, because scripts also write their results in these formats.
+Files are selected by name, because scripts also write their results in these formats.
 """
 
 from __future__ import annotations

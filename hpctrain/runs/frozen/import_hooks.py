@@ -207,7 +207,8 @@ class _MainScript:
         try:
             exec(program, variables)
         finally:
-            with suppress(Exception):  # as Python does, before a traceback or an exit handler
+            with suppress(Exception):
+                # Python also flushes stdout before it prints a traceback or runs exit handlers.
                 sys.stdout.flush()
 
 
@@ -238,7 +239,8 @@ def _redirect_source_reads(code: FrozenCode) -> None:
         path = os.fspath(path)
         return read_source(path) if code.has_file(path) else original_get_data(self, path)
 
-    def open_code(path: str) -> Any:  # through it, a spawned worker reads the main script
+    def open_code(path: str) -> Any:
+        # A spawned worker reads the main script through `io.open_code`.
         return io.BytesIO(read_source(path)) if code.has_file(path) else original_open_code(path)
 
     def updatecache(filename: str, module_globals: Any = None) -> list[str]:
@@ -269,7 +271,8 @@ def _replace_exception_printers() -> None:
         # Python keeps each default hook as `__NAME__`. A hook that someone else has set stays.
         if getattr(module, name) is getattr(module, f"__{name}__"):
             setattr(module, name, printer)
-        setattr(module, f"__{name}__", printer)  # a script's own hook usually ends by calling it
+        # Replace the default hook too, because a script's own hook usually ends by calling it.
+        setattr(module, f"__{name}__", printer)
 
 
 def _print_exception(
@@ -294,7 +297,8 @@ def _print_thread_exception(failure: threading.ExceptHookArgs) -> None:
 
 
 def _print_ignored_exception(failure: Any, builtin_hook: Any = sys.__unraisablehook__) -> None:
-    if sys.is_finalizing():  # `traceback` can no longer import what it needs
+    if sys.is_finalizing():
+        # `traceback` cannot import its dependencies during shutdown
         builtin_hook(failure)
         return
     subject = "" if failure.object is None else f" {failure.object!r}"

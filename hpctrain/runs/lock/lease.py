@@ -89,7 +89,7 @@ class RunFolderLock:
         self._lost = False
         self._lock = threading.Lock()
         self._released = threading.Event()
-        # Daemon: a run that dies of an error must not wait for a slow disk.
+        # The thread is a daemon, because a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(target=self._heartbeat_loop, name="claim", daemon=True)
         self._thread.start()
 
@@ -261,7 +261,8 @@ def _revoke_stale_lock(
     if not folder.is_dir():
         return False
     owner = LockOwner.from_file(folder / "owner.json")
-    if owner is None:  # never rewritten, so a purge of old files may have removed it
+    if owner is None:
+        # owner.json is never rewritten, so a purge of old files may have removed it.
         owner = UNKNOWN_OWNER
         if _read_heartbeat(folder) is None:
             notify(f"{folder}: its owner.json is gone and nobody renews the lease, so it has ended")

@@ -114,8 +114,9 @@ def _ever_wrote_checkpoint(path: Path) -> bool:
 
 
 def _is_run_folder(path: Path) -> bool:
-    # A lease alone counts: the launch may have been killed right after locking. So do checkpoints
-    # alone: they remain of a backup, or of a folder that was removed during a checkpoint write.
+    # A lease alone marks a run folder, since the launch may have been killed right after locking.
+    # So do checkpoints alone, which may come from a backup, or be left from a folder that was
+    # removed during a checkpoint write.
     markers = (path / "status.json", path / "config.toml", rank_log_file(path, 0))
     return any(map(Path.exists, markers)) or latest_lock_number(path) > 0 or has_checkpoint(path)
 

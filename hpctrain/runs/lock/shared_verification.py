@@ -35,7 +35,7 @@ def verify_on_all_ranks(
 
 
 def verify_until_answer(comm: Communicator, keeper: TensorKeeper | None = None) -> Any:
-    """Verify the checkpoints that rank 0 asks for, and return what it broadcasts next."""
+    """Verify the checkpoints that rank 0 names, and return its first other broadcast message."""
     while True:
         message = comm.broadcast_json(None)
         if not isinstance(message, dict) or "verify" not in message:
@@ -65,8 +65,9 @@ def _check_own_files(
     own = {n: f for n, f in files.items() if manifest.writer_of(n) % comm.size == comm.rank}
     hasher: manifest.FileHasher = manifest.hash_file
     if keeper:
-        keeper.kept.clear()  # these belong to a newer checkpoint, which was rejected
-        # At another world size, a rank may verify more than it has memory for.
+        # Any tensors kept so far belong to a newer checkpoint, which was rejected.
+        keeper.kept.clear()
+        # Keep tensors only at the same world size; otherwise they might not fit a rank's memory.
         saved_size = max(map(manifest.writer_of, files)) + 1
         if saved_size == comm.size:
             hasher = keeper.hash_file

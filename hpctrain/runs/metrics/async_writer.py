@@ -58,7 +58,7 @@ class BackgroundFileWriter:
         self._error: Exception | None = None
         self._warned = False
         self._condition = threading.Condition()
-        # Daemon: a run that dies of an error must not wait for a slow disk.
+        # The thread is a daemon, because a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(target=self._worker_loop, name="writer", daemon=True)
 
     def submit(self, task: Task) -> None:
@@ -133,5 +133,5 @@ class BackgroundFileWriter:
             return
         try:
             task()
-        except Exception as error:  # likewise
+        except Exception as error:  # raised again in the training loop
             self._error = self._error or error

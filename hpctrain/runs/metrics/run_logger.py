@@ -407,7 +407,7 @@ class RunLogger:
         """
         best = self._best
         self._flush_pending_writes()
-        if best and self._best is best:  # a successful write would have cleared it
+        if best and self._best is best:  # a successful write would have cleared `_best`
             number = self._best_errno or errno.EIO
             raise OSError(number, os.strerror(number), BEST_MODEL_FILE)
 

@@ -38,7 +38,7 @@ def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[
         for name in (*SUMMED_FIELDS, GROUP_BYTES_FIELD):
             totals[name] += (line.get(name) or 0.0) * n_steps
 
-    with suppress(OSError):  # a folder that has checkpoints only
+    with suppress(OSError):  # the run folder may have no metrics file
         for _, raw in read_lines_reversed(path):
             line = drop_mistyped_fields(parse_json_line(raw))
             if not line or line["kind"] not in ("step", "totals") or line["step"] > end:

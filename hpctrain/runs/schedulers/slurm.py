@@ -140,9 +140,11 @@ class SlurmScheduler:
         rows = _list_partitions(environment)
         keys: dict[str, object] = {}
         kinds = {kind for kind, _ in re.findall(_GPU_GRES_RE, "\n".join(rows))}
-        if len(kinds) == 1 and "" not in kinds:  # some sites refuse a job that does not name it
+        if len(kinds) == 1 and "" not in kinds:
+            # Some sites refuse a job that does not name the kind of GPU.
             keys["gpu_kind"] = kinds.pop()
-        if cluster := environment.get("SLURM_CLUSTERS"):  # so that it applies in other shells too
+        if cluster := environment.get("SLURM_CLUSTERS"):
+            # Store the cluster in the profile, so that it also applies in other shells.
             keys["directives"] = [f"--clusters={cluster}"]
         return keys, _describe_cluster(rows, environment)
 
@@ -158,7 +160,8 @@ def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
     """
     _, stdout, stderr = run_command("srun", "--mpi=list")
     plugins = (stdout + stderr).replace(",", " ").split()
-    if "pspmix" in plugins:  # ParaStation: without it ranks get MPICH's PMI, whatever is asked for
+    if "pspmix" in plugins:
+        # On ParaStation, ranks get MPICH's PMI unless the pspmix plugin is selected.
         return "pspmix" if mpi == "openmpi" else ""
     plugin = {"openmpi": "pmix", "mpich": "pmi2"}[mpi]
     return plugin if plugin in plugins else None

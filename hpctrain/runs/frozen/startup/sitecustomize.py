@@ -1,7 +1,8 @@
 """Prepares a Python process of a job or of `hpctrain run`, and runs any other sitecustomize.
 
-Every Python of the job runs this file to get the frozen code, also one without hpctrain. Only a
-rank's own program imports the package, which also installs signal handlers.
+Every Python process of the job, even one without hpctrain, runs this file to use the frozen code
+(the source snapshot taken at submission). Only a rank's own program imports the package, which also
+installs signal handlers.
 """
 
 import faulthandler
@@ -51,7 +52,7 @@ def _use_frozen_code(path: str) -> None:
 
 
 def _observe_program() -> None:
-    """Find out how a rank's program ends, even in its first import."""
+    """Install hooks that record how a rank's program ends, even if its first import fails."""
     if os.environ.get("HPCTRAIN_STALL", "0") != "0":
         # The job script ends a silent program with this signal.
         faulthandler.register(signal.SIGUSR2, file=_STDERR_DESCRIPTOR, chain=True)
@@ -75,7 +76,7 @@ def _observe_program() -> None:
 
 
 def _run_other_sitecustomize() -> None:
-    """Import the module that this one hides, if there is one."""
+    """Import the sitecustomize module that this one hides, if there is one."""
     this_module = sys.modules.pop(__name__)
     try:
         if importlib.util.find_spec(__name__):
@@ -89,6 +90,6 @@ if __name__ == "sitecustomize":
     if os.environ.get("HPCTRAIN_CODE") and sys.version_info >= _OLDEST_PYTHON:
         _use_frozen_code(os.environ["HPCTRAIN_CODE"])
     _run_other_sitecustomize()
-    # Removed, because a failure of the program's own subprocesses is for the program to handle.
+    # The variable is removed so that subprocesses do not report failures; the program handles them.
     if os.environ.pop("HPCTRAIN_REPORT_START", "") and sys.version_info >= _OLDEST_PYTHON:
         _observe_program()
