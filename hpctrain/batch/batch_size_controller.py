@@ -98,7 +98,7 @@ class BatchController:
 
         self._policy = config.build()
         self._config_hash = crc32(f"{config!r} {lr!r} {replicas}".encode())
-        """Identifies the settings in checkpoints, also in those of earlier releases."""
+        """Hash by which a resume detects changed settings. It must be stable across releases."""
         self._decision: Decision | None = None
         self._decision_outdated = False
         """True if the restored decision was made under a different configuration."""
@@ -135,7 +135,8 @@ class BatchController:
             return NextBatchSizeDecision(self._decision)
 
         inputs = self._build_policy_inputs(clock)
-        # Several replicas estimate from all-reduced sketches alone, so they agree already.
+        # With several replicas, the estimate comes only from all-reduced random projections of the
+        # gradients, so it is already identical on all ranks.
         if self._uses_measurements and self._replicas == 1:
             inputs = self._broadcast_noise_estimate(inputs)
         decision = self._policy.decide(inputs)
@@ -273,7 +274,8 @@ class BatchController:
         if epoch_ended or self._decision_outdated:
             return True
         if not self._uses_measurements:
-            return True  # such a query needs neither an estimate nor a broadcast
+            # Without measurements a query is cheap, so the policy is asked at every step.
+            return True
         return step % self._config.check_every == 0
 
     @property
@@ -294,7 +296,10 @@ class BatchController:
     def _check_diversity_bound(
         self, decision: Decision, noise: NoiseEstimate | None, clock: TrainingClock
     ) -> str:
-        """Return a warning when goodput first passes the gradient diversity's bound, else ""."""
+        """Return a warning if the goodput policy exceeds the gradient diversity's bound.
+
+        The warning is returned once per run; otherwise the result is "".
+        """
         if self._config.kind != "goodput" or self._warned_of_bound or noise is None:
             return ""
         # In a run of a fixed number of steps or node-hours, a larger batch also gets more samples.

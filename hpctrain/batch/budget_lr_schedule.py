@@ -29,7 +29,10 @@ from hpctrain.state import Counter
 RESERVE_FRACTION = 0.005
 """Fraction of the budget that is reserved for the final checkpoint."""
 MIN_DECAY_FRACTION = 0.01
-"""Minimum fraction of the budget spent on a full learning rate decay; half a decay gets half."""
+"""Minimum fraction of the budget that is spent on a full learning rate decay.
+
+If only part of the decay remains, the minimum shrinks in proportion.
+"""
 _REPLAN_FRACTION = 0.1
 """Fraction of the remaining budget after which the decay is replanned."""
 

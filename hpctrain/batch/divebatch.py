@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import DiveBatch
 
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _LAST_RESIZE_EPOCH_KEY = "resized"
 
 

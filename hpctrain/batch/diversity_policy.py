@@ -38,7 +38,8 @@ def permitted_batch_size(initial_batch: int, noise: NoiseEstimate, delta: float)
     if noise.resolved:
         b_s = noise.b_s
     else:
-        # A high B_S can lack a point estimate for a whole run, while its lower bound keeps rising.
+        # A large B_S may stay too uncertain for a point estimate throughout a run, so use the lower
+        # confidence bound, which keeps rising.
         b_s = noise.low
     return int((1.0 + delta) * initial_batch + delta * b_s)
 

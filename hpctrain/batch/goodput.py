@@ -59,7 +59,7 @@ _MAX_TRIAL_STEPS = 128
 """Number of steps after which a trial ends without those reports, as in a loop that logs no loss.
 """
 
-# Keys in checkpoints, which keep their released names.
+# These checkpoint keys must not change, so that earlier checkpoints still load.
 _TRIAL_WORLD_SIZE_KEY = "tried"
 _PRE_TRIAL_BATCH_KEY = "base"
 
@@ -132,7 +132,8 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
             return self.change_batch_size(override.batch, override.reason, facts)
         if self.last_change_step is not None and steps_since_change < self._config.cool_down_steps:
             return self.keep_batch_size("the last change is too recent", facts)
-        # Each all-reduced report brings one loss, so the losses count the reports.
+        # `seen.losses` has one entry per all-reduce of the step statistics, so this counts the
+        # all-reduces since the last change of the batch size.
         reports = sum(step > (self.last_change_step or 0) for step, _ in seen.losses)
         awaits_times = reports < _MAX_TRIAL_REPORTS and steps_since_change < _MAX_TRIAL_STEPS
         if self.pre_trial_batch and times.from_one_size and awaits_times:

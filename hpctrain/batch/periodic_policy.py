@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from hpctrain.batch.config import AdaptiveTable
 
 
-# Keys in checkpoints, which keep their released names.
+# These checkpoint keys must not change, so that earlier checkpoints still load.
 _LAST_CHECK_STEP_KEY = "looked"
 _LAST_CHANGE_STEP_KEY = "changed"
 

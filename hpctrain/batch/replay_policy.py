@@ -30,7 +30,7 @@ PLAN_FILENAME = "batch_plan.jsonl"
 PLAN_FORMAT_VERSION = 1
 """Newest format version of the batch plan that can be read."""
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _N_REPLAYED_KEY = "told"
 
 
@@ -103,7 +103,7 @@ def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
         NewerFormat: a newer hpctrain wrote it.
     """
     try:
-        # A directory passes, since `read_text` then raises its own error.
+        # A directory skips this check, because `read_text` raises a clearer error for it.
         if not path.is_dir() and (path.stat().st_size > MAX_PLAN_BYTES or not path.is_file()):
             raise OSError(f"it must be a regular file of at most {MAX_PLAN_BYTES >> 20} MiB")
         texts = path.read_text("utf-8").splitlines()

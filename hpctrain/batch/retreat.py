@@ -34,7 +34,7 @@ RECOVERY_STEPS = 30
 _MIN_LOSSES = 5
 """Minimum number of recent losses, and of baseline losses, needed to compare them."""
 
-# Keys in checkpoints, which keep their released names.
+# These checkpoint keys must not change, so that earlier checkpoints still load.
 _BLOCKED_BATCH_KEY = "barred"
 _ROLLED_BACK_KEY = "went_back"
 

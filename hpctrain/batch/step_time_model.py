@@ -46,7 +46,7 @@ _BATCH_TOLERANCE = 0.1
 When several steps are reduced at once, an epoch's short last batch lowers their mean.
 """
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _N_STEPS_KEY = "added"
 
 
@@ -81,9 +81,10 @@ class StepTimeEstimator:
     def record_reduced_totals(
         self, previous: SummedStepStats, sums: SummedStepStats, ranks: int, planned: int | None
     ) -> None:
-        """Record the mean step between two all-reduces of the ranks' running totals. Local.
+        """Record the mean step time between two all-reduces of the running totals. Local.
 
-        `planned` is the intended batch size, which stands for a mean batch size close to it.
+        `planned` is the intended batch size. It is recorded in place of the measured mean batch
+        size if the two are close.
         """
         timed = sums.steps_timed - previous.steps_timed
         # A profiler distorts the times, so intervals with profiled steps are left out.

@@ -1,4 +1,4 @@
-"""What the built-in training loop and custom training loops share.
+"""Components shared by the built-in training loop and custom training loops.
 
 - `run_manager.py` owns the run folder, checkpoints and metrics.
 - `stop_request.py` handles SIGUSR1, SIGTERM, the walltime limit and the STOP file.

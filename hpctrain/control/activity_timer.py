@@ -1,8 +1,8 @@
-"""Measures what rank 0 spends an attempt on, for the account of node-hours (`runs/account/`).
+"""Times rank 0's activities in one launch of a run (an attempt), for `runs/account/`.
 
-Each activity is named when it ends, and lasts from the end of the previous one. A host runs ahead
+The caller marks the end of each activity, which lasts from the previous mark. The host runs ahead
 of its GPU, and waits for a step only later, as in `loss.item()`. So with a GPU the marks are CUDA
-events, which are read once the GPU has passed them. Nothing waits for it.
+events, which are read once they have completed. The timer never waits for the GPU.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ from hpctrain.runs.account.job_records import find_submission_time_s
 from hpctrain.transport.control_allreduce import SummedStepStats
 
 Span = Activity | Literal["input", "control"]
-"""Waiting for input, and hpctrain's control messages between two batches, are parts of steps."""
+"""The label of a timed interval.
+
+"input" (waiting for data) and "control" (control messages between batches) count as step time.
+"""
 _MAX_CHECKPOINTS = 100
 """Only the latest checkpoints are remembered, because the record is rewritten often."""
 
@@ -38,7 +41,7 @@ class _Mark(NamedTuple):
 
 
 def begin_attempt_times(nodes: int, first_step: int) -> AttemptTimes:
-    """Return the record of an attempt that has been starting up until now. Local."""
+    """Create an attempt's time record, counting all time so far as start-up. Local."""
     began_s = _previous_training_end_s or process_start_time_s()
     now_s = time.time()
     return AttemptTimes(
@@ -84,7 +87,7 @@ class ActivityTimer:
             self._last_moment = self._stopwatch.record_moment()
 
     def mark(self, span: Span, step: int, *, is_checkpoint: bool = False) -> None:
-        """Name what has happened since the last mark.
+        """Attribute the time since the last mark to the activity `span`.
 
         Args:
             span: The activity. Whatever precedes the first step counts as start-up.
@@ -102,7 +105,7 @@ class ActivityTimer:
                 self._count(self._times, self._marks.popleft())
 
     def set_step_parts(self, sums: SummedStepStats, size: int) -> None:
-        """Take the division of the steps from the built-in loop's sums over `size` ranks."""
+        """Set the step time's breakdown from the built-in loop's sums over `size` ranks."""
         if self._times is not None:
             self._times.step_parts = {
                 "total": sums.step_s / size,
@@ -112,25 +115,26 @@ class ActivityTimer:
             }
 
     def finish(self, step: int, stop_reason: str | None) -> None:
-        """Note that the attempt has ended in order: stopped for this reason, or else complete."""
+        """Record a clean end of the attempt. `stop_reason` is None if the run is complete."""
         if self._times is None:
             return
         self.mark("outside_steps", step)
         self._times.outcome = f"stopped by {stop_reason}" if stop_reason else "complete"
 
     def close(self) -> None:
-        """Let the next training of this process begin its start-up here."""
+        """Record the end time, from which this process's next training counts its start-up."""
         global _previous_training_end_s
         _previous_training_end_s = time.time()
 
     def copy_times(self) -> AttemptTimes:
-        """Return the record as it is now, on rank 0. Any thread."""
+        """Return a copy of the current time record, on rank 0. Thread-safe."""
         assert self._times is not None
         with self._lock:
             times = copy.copy(self._times)
             times.seconds = dict(times.seconds)
             times.step_parts = dict(times.step_parts)
-            if self._is_loading:  # that may take an hour, and sets no mark
+            # Loading may take an hour without a mark, so add its time so far to the start-up.
+            if self._is_loading:
                 loading_s = self._clock() - self._last_moment
                 times.seconds["startup"] += loading_s
                 times.progress_s += loading_s

@@ -48,11 +48,11 @@ class AnomalyMonitor:
         self._waited_before_s = self._waited_s = 0.0
 
     def begin_own_work(self) -> None:
-        """Mark the start of the time that `end_step` gets, to count the waits for a core. Local."""
+        """Start measuring how long this rank waits for a CPU core during a step. Local."""
         self._waited_before_s = self._core_waits.total_s()
 
     def end_own_work(self) -> None:
-        """Mark the end of that time; the last call of a step counts. Local."""
+        """Stop measuring the wait for a CPU core. A step's last call takes effect. Local."""
         self._waited_s = self._core_waits.total_s() - self._waited_before_s
 
     def record_loss(self, step: int, loss: float, samples: float) -> None:
@@ -76,7 +76,8 @@ class AnomalyMonitor:
             return
         self._receive(self._mailbox.poll() if self._mailbox else [])
         window_steps = slow_node_detection.WINDOW_STEPS
-        # Some steps after a window's end, when the other ranks' messages have arrived.
+        # Compare the speeds a few steps after a window's end, so that the other ranks' messages
+        # have had time to arrive.
         is_due = self._window.n_steps % window_steps == window_steps // 5
         if is_due and (warning := self._slow_nodes.find_warning()):
             self._warn(warning)
@@ -84,7 +85,7 @@ class AnomalyMonitor:
             self._warn(warning)
 
     def flush(self, *, collective: bool) -> None:
-        """Warn of the spikes that still wait for other ranks' findings, when training ends.
+        """Report the pending loss spikes when training ends.
 
         With `collective` all ranks make the call, and all messages arrive first. Otherwise it is
         local, as is needed after an error.
@@ -113,7 +114,7 @@ class AnomalyMonitor:
 
 
 class _CoreWaitClock:
-    """Measures how long the creating thread was ready to run while others held its cores. Local."""
+    """Measures how long the creating thread was runnable but waited for a CPU core. Local."""
 
     def __init__(self) -> None:
         self._file: int | None = None

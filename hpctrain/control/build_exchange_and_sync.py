@@ -98,7 +98,8 @@ def build_exchange_and_optimizer(
         settings = run.exchange.for_device(on_cpu=context.on_host)
         horovod_groups = settings.horovod_groups(replicas.replica_of_rank, comm.topology.node_of)
         if horovod_groups:
-            # This takes all ranks of the job, whereas the exchange knows only its replica's.
+            # Registering is collective over the whole job, so the exchange cannot do it: it has
+            # only its replica's communicator.
             register_horovod_process_sets(comm, horovod_groups, run.watchdog.warn_s)
         # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
         exchange = alias_exchange_names(run.exchange.build(context))
@@ -121,7 +122,11 @@ def build_exchange_and_optimizer(
 def _paying_overdue_momentum(
     exchange: Exchange, optimizer: Optimizer, flat: FlatModel, unreached: Sequence[int]
 ) -> AbstractContextManager[None]:
-    """Return the context of an update, in which top-k's rule for Adam acts if there is one."""
+    """Return a context that applies top-k's correction of Adam's momentum around an update.
+
+    The context does nothing if the exchange has no `adam_rule`. `unreached` lists the parameters
+    that received no gradient.
+    """
     if exchange.adam_rule is None:
         return nullcontext()
     gradients = dict(enumerate(flat.views(flat.grads_P)))
@@ -175,14 +180,15 @@ def build_sync_rules(
 
     rules = []
     for number, (config, group_of) in enumerate(zip(configs, groups_by_rule, strict=True)):
-        # What the rule synchronizes: the parameters, and possibly buffers and momentum.
+        # The payload holds the tensors to synchronize: parameters, and possibly buffers and
+        # momentum.
         mixed_state = optimizer.vectors if config.momentum == "mix" else {}
         reset_state = reset if config.momentum == "reset" else None
         payload = FlatParameterPacker(
             flat, mixed_state, replicas.replica_comm, config.buffers, reset_state
         )
 
-        # With whom: the replicas in this rank's group, such as its node.
+        # The members are the replicas in this rank's group, such as those on its node.
         network_groups = scopes("group") if config.sums_inside_groups else None
         members = ReplicaGroup(
             comm,
@@ -194,7 +200,7 @@ def build_sync_rules(
             network_groups=network_groups,
         )
 
-        # How: the section's `kind` has chosen the class in `sync/config.py` whose `build` runs.
+        # `config.build` creates the rule that the section's `kind` selects (`sync/config.py`).
         probe = None
         if make_probe and config.probe_samples_wanted:
             probe = make_probe(config.probe_samples_wanted)

@@ -39,7 +39,7 @@ _PER_INTERVAL_FIELDS = ("loss", "correct", "samples", "non_finite")
 _LOGGED_FIELDS = ("loss", "correct", "samples")
 """The per-interval sums that appear in the metrics file."""
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _UNLOGGED_SUMS_KEY = "unheard"
 
 

@@ -57,7 +57,7 @@ def find_cpu_affinity(comm: Communicator) -> CpuAffinity:
 def _count_launcher_cores() -> int:
     """Return the number of cores of the parent mpirun or its daemon; 0 if unknown. Local.
 
-    Under SLURM it is unknown: ranks are bound as requested, and the daemon is not bound at all.
+    Under SLURM the number is unknown: ranks are bound as requested, and the daemon is not bound.
     """
     if detect_launcher_from_env().family in ("none", "slurm"):
         return 0

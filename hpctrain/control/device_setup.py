@@ -42,7 +42,8 @@ def choose_device(
     index = gpu_assignment.assign_gpus_to_ranks(visible_by_rank, nearby_by_rank)[node.rank]
     if index is None and share and visible:
         index = node.rank % len(visible)
-    # The minimum gives two facts: no rank sees a GPU, and the first rank without its own.
+    # One min all-reduce finds whether no rank sees a GPU, and the first rank that has no GPU of its
+    # own.
     rank_if_lacking = comm.rank if index is None else comm.size
     minima = np.array([not visible, rank_if_lacking], dtype=np.int32)
     comm.allreduce(minima, "min")
@@ -64,7 +65,7 @@ def choose_device(
 
 
 def _raise_if_nodes_differ(comm: Communicator, *, has_gpu: bool) -> None:
-    """Blame the hardware if a node lacks a GPU although another with as many ranks does not.
+    """Raise `MissingGpuError` if a node lacks a GPU, unlike another with at least as many ranks.
 
     Collective.
     """

@@ -2,8 +2,9 @@
 
 A stop handler only sets a flag, so a child that kept it would survive `terminate()`.
 
-The workers of a pool do keep it. A preemption signals all processes, and a script whose pool has
-lost a worker waits forever or fails, and never saves. Their `terminate()` sends SIGKILL instead.
+The workers of a process pool do keep the stop handler. A preemption signals all processes, and a
+script whose pool has lost a worker hangs or fails before it can save a checkpoint. So that such
+workers can still be ended, their `terminate()` is changed to send SIGKILL.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ _POOL_MODULES = ("multiprocessing.pool", "multiprocessing.managers", "concurrent
 
 def restore_handlers_in_children(find_handlers: Callable[[], dict[int, Any]]) -> None:
     """Install in every forked child the handlers that `find_handlers` returns, by signal. Local."""
-    # What `prepare` leaves for the hooks after the fork; several threads may fork at once.
+    # `prepare` passes the handlers and the signal mask to the after-fork hooks here. The storage is
+    # thread-local, because several threads may fork at once.
     fork = threading.local()
 
     def prepare() -> None:

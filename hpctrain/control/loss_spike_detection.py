@@ -42,14 +42,14 @@ class HighLoss(NamedTuple):
     loss: float
     mean: float
     is_spike: float
-    """1 for a spike; 0 if the loss only shows that the rank shares a spike of other ranks."""
+    """1 for a spike; 0 for a merely high loss, which is reported only if another rank spikes."""
 
 
 class LossSpikeDetector:
     """Compares each loss of one rank with its earlier ones. Local.
 
     Attributes:
-        largest_rise: The most by which a loss that was no spike has exceeded the mean.
+        largest_rise: The largest amount by which a loss has exceeded the mean, excluding spikes.
     """
 
     def __init__(self) -> None:
@@ -113,7 +113,8 @@ class LossSpikeReporter:
 
     Attributes:
         largest_rise: The maximum of all ranks' `LossSpikeDetector.largest_rise`, set by the caller.
-            A spike of a minority must exceed it too, or more ranks would give more false alarms.
+            A spike on a minority of the ranks must exceed `RISE_FACTOR` times this value, so that
+            false alarms do not increase with the number of ranks.
     """
 
     def __init__(self, topology: Topology) -> None:

@@ -48,7 +48,10 @@ from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.topology import Topology
 
 _RING_PART = "random"
-"""The component whose counters hold the choice of the ring, since every kind of run has it."""
+"""The checkpoint component that stores the mode of MPICH's ring all-reduce.
+
+The RNG component is used because every kind of run has it.
+"""
 
 
 class RunManager:
@@ -131,7 +134,7 @@ class RunManager:
         self._warned_of_mismatch = False
 
     def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
-        """Use the all-reduce algorithm of the resumed run until it closes. Local."""
+        """Use the checkpoint's ring all-reduce mode until this run closes. Local."""
         stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
         saved_mode = str(stored.counters.get("ring", "never"))  # 0.7.0 had no ring with this MPI
         self._cleanup.callback(setattr, ring, "mode", ring.mode)  # restores the present mode
@@ -155,10 +158,10 @@ class RunManager:
         self.meter = self._cleanup.enter_context(meter)
 
     def close_account(self, step: int, stop_reason: str | None) -> list[str]:
-        """Record that the attempt has stopped for this reason, or else completed the run. Local.
+        """Finish the node-hour accounting. `stop_reason` is None for a complete run. Local.
 
-        Returns the lines of the account of all attempts, on rank 0 of a complete run. A stopped
-        one may have only seconds left.
+        On rank 0 of a complete run, returns the lines of the node-hour report over all attempts. A
+        stopped run skips the report, because its job may have only seconds left.
         """
         if self.meter is None or self.claimed_run is None:
             return []
@@ -179,10 +182,11 @@ class RunManager:
         Such a failure ends training. Local.
 
         Args:
-            initial: The state before a checkpoint is restored; it shows what is infinite by design.
+            initial: The state before a checkpoint is restored, which shows the tensors that contain
+                inf by design.
             parts: The names of the models and optimizers in the state.
-            may_recover: Continue after a refused checkpoint, since a leader may restore the
-                replica.
+            may_recover: Continue after a rejected checkpoint, because Leader SGD may repair a
+                diverged replica.
         """
         self.checkpointer.finite_check = NonFiniteCheck(initial, parts)
         self.checkpointer.may_recover = may_recover
@@ -211,11 +215,14 @@ class RunManager:
 
         Local.
         """
-        if self.stop.is_signaled:  # the stop's checkpoint would copy the state a second time
+        # After a stop signal a checkpoint follows at once, so preallocating would only copy the
+        # state twice.
+        if self.stop.is_signaled:
             return
         if self._comm.size > 1:
             parts = writers.predict_own_tensors(self._comm, parts)
-        # A compact checkpoint divides the other tensors among the ranks only when it is saved.
+        # Preallocate only for replicated tensors: a compact checkpoint assigns the others to ranks
+        # only when it is saved.
         if self._is_compact:
             parts = {
                 part: State({n: p for n, p in state.tensors.items() if p.placement == "replicated"})
@@ -290,7 +297,8 @@ class RunManager:
         self.logger = RunLogger(
             progress, size, config.every_steps, folder, recorder, plan, tensorboard, writer
         )
-        # A resume does not log the steps before its checkpoint again, so their lines go first.
+        # Flush the metrics before a checkpoint is committed, because a resumed run does not log the
+        # earlier steps again.
         self.checkpointer.before_change = self.logger.flush
 
     def poll_stop_and_save_status(
@@ -346,7 +354,8 @@ class RunManager:
         else:
             self._start_shared_checkpoint(position, parts, compared)
         self.activities.mark("checkpoints", position.step, is_checkpoint=True)
-        if self.meter:  # after a kill, the account must know the steps that were kept
+        # Write the node-hour record now, so that it lists this checkpoint if the job is killed.
+        if self.meter:
             self.meter.request_write()
 
     def _start_shared_checkpoint(
@@ -409,7 +418,7 @@ class RunManager:
             NonFinite: The state holds inf or NaN.
         """
         self._watchdog.mark_step_phase("checkpoint")
-        # The checkpoint in flight comes first, since it may already hold this step.
+        # Finish any background checkpoint first, since it may already hold this step.
         self.wait_for_checkpoint(position)
         while self.checkpointer.should_save_final(position.step, stopped=stopped, moved=moved):
             save()

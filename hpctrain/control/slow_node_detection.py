@@ -26,7 +26,7 @@ _MAX_NAMED_NODES = 8
 
 
 class RankSpeed(NamedTuple):
-    """A rank's own part of a step: the time until it has its gradients, without waiting for them.
+    """The time that a rank takes to compute its gradients, excluding waits for other ranks.
 
     It describes one step, or the medians of a window.
     """
@@ -48,7 +48,7 @@ class SpeedWindow:
     def add_step(self, speed: RankSpeed | None) -> RankSpeed | None:
         """Count a step, whose `speed` is None if unknown; return the medians if a window ends.
 
-        The first window is the warm-up, and has no result. Neither has one in which the rank had
+        The first window is a warm-up and returns None. So does a window in which the rank had
         samples in fewer than half of the steps.
         """
         self.n_steps += 1
@@ -82,8 +82,8 @@ class SlowNodeDetector:
     def find_warning(self) -> str | None:
         """Judge the speeds that were recorded since the last call; return a warning if one is due.
 
-        A rank must be slow both with and without its waits for a core, so that ranks which share
-        cores are not named.
+        A rank must be slow even after subtracting the time that it waited for a CPU core, so that
+        ranks which merely share cores are not reported.
         """
         if not self._is_new.any():
             return None

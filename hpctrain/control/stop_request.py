@@ -209,7 +209,7 @@ class StopRequestWatcher:
         if threading.current_thread() is threading.main_thread():
             for number in _SIGNALS:
                 handler = signal.signal(number, self._handle_signal)
-                # None: a handler that was not installed from Python and cannot be put back from it.
+                # `handler` is None if it was installed outside Python, and then cannot be restored.
                 self._old_handlers[number] = signal.SIG_DFL if handler is None else handler
         if self._stop_file:
             # A stat on a shared file system can take seconds, so the training loop makes none.

@@ -13,7 +13,7 @@ from typing import Any, TypeAlias
 import torch
 
 Moment: TypeAlias = Any
-"""The seconds on the host's clock, or a CUDA event. Only its own stopwatch can read it."""
+"""A host time in seconds, or a CUDA event. Only the stopwatch that recorded it can read it."""
 
 
 class Stopwatch:

@@ -205,6 +205,6 @@ def _sum_blocks(values_n: FloatArray, edges: IndexArray) -> FloatArray:
 
 
 def _count_effective_blocks(share: FloatArray) -> FloatArray:
-    """Return each window's effective sample size: the number of equal blocks that it is worth."""
+    """Return each window's effective number of blocks, 1 / sum of the squared block weights."""
     blocks: FloatArray = 1.0 / (share * share).sum(1)
     return blocks

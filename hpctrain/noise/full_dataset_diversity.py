@@ -118,7 +118,8 @@ def measure_effective_rank(
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
     for first, rows in enumerate(blocks):
-        # The ranks take turns with the rows of blocks, and the all-reduce joins their results.
+        # The block rows are assigned to the ranks round-robin, and the all-reduce below combines
+        # the results.
         if first % comm.size != comm.rank:
             continue
         left = block_gradients(rows)

@@ -61,14 +61,14 @@ class GradientRandomProjection:
         self._signs = torch.empty(0, dtype=torch.float32)
         """The pool of signs; on a GPU, followed by its negation."""
         self._flat_draws = np.empty(0, np.int64)
-        """The random number of each chunk of a flat gradient, as far as they have been drawn."""
+        """One random number per chunk of the flat gradient; the array is extended on demand."""
         self.sums_M: Tensor | None = None
         """The sketch S g so far, as (m,) float64; None until a part of the gradient is added."""
         self._by_parameter = False
         """True if the gradient is added parameter by parameter, not as slices of a flat vector."""
 
     def restart(self, seed: int) -> None:
-        """Begin an empty sketch with other signs, which it reads from the same pool."""
+        """Reset the sketch, and reseed the chunks' offsets into the unchanged pool of signs."""
         self._seed = seed
         self.sums_M = None
         self._flat_draws = np.empty(0, np.int64)
@@ -83,7 +83,8 @@ class GradientRandomProjection:
         if grad_N.is_cuda:
             self.add_gradient_slice(start, grad_N)
             return
-        # NumPy multiplies and sums in one call, which costs a fifth of torch's several.
+        # NumPy multiplies and sums in one call, which takes a fifth of the time of the equivalent
+        # torch operations.
         sums_M = self._begin_sums(grad_N).numpy()
         values_N = grad_N.numpy()
         pool = self._signs.numpy()
@@ -247,7 +248,8 @@ class GradientProjectionAllreduce:
         """
         assert self._handle is None, "an earlier sketch is still in flight"
         self._message[:] = 0.0
-        if not batch_local:  # this rank is no group, but the others wait for its zeros
+        # A rank without samples must still join the all-reduce, so it contributes zeros.
+        if not batch_local:
             self._handle = self._comm.iallreduce(self._message)
             return
         assert sketch.sums_M is not None, "no part was added"

@@ -1,4 +1,4 @@
-"""The measurements of the gradient noise so far: their estimate, their cost and their checkpoint.
+"""Averages the gradient noise measurements, limits their time cost, and checkpoints them.
 
 The built-in trainer (`noise_monitor.py`) and custom training loops obtain gradients differently,
 and both add what they measure to a `NoiseHistory`.
@@ -32,7 +32,7 @@ MAX_INTERVAL = 64
 _MEASUREMENTS_PER_DOUBLING = 32
 _MAX_SCHEDULED_INTERVAL = 16
 
-# Keys in checkpoints, which keep their released names.
+# These checkpoint keys must not change, so that earlier checkpoints still load.
 _SKEW_HISTORY_KEY = "looks"
 _PENDING_SUMS_KEY = "arrived"
 
@@ -221,9 +221,10 @@ class NoiseHistory:
         return was_scaled == self._scaled
 
     def _follow_schedule(self, step: int, shortest: int) -> None:
-        """Follow any schedule, for an estimator that is due every `shortest` steps.
+        """Set the measuring interval from `scheduled_interval`, if measurements are scheduled.
 
-        The interval counts the steps at which the estimator is due.
+        The estimator can run at most every `shortest` steps, so the interval is stored as a
+        multiple of `shortest`.
         """
         if self._scheduled:
             self._throttle.interval = max(scheduled_interval(step) // shortest, 1)

@@ -54,8 +54,10 @@ class StepGradNormMeasurement:
     n_micro_batches: int = 0
     """Number of micro-batches that were measured individually."""
     mean_sq: AsyncHostCopy | None = None
-    """Squared norms of the mean gradient after the gradient exchange: first the Euclidean one, last
-    the one in the metric of the noise. They are one element unless both are needed and differ.
+    """Squared norms of the mean gradient after the gradient exchange.
+
+    The first element is the Euclidean norm. A second element holds the norm in the optimizer's
+    metric, if the noise is measured in that metric.
     """
 
 
@@ -151,7 +153,8 @@ class GradientNoiseMonitor(NoiseHistory):
 
     def _measures_micro_batches(self, step: int) -> bool:
         """Return True if a measured step also needs the gradient norm of each micro-batch."""
-        if self.form == "groups":  # only the test for data skew reads them
+        # With one group per rank, only the data skew test needs micro-batch norms.
+        if self.form == "groups":
             interval = self._throttle.interval * SKEW_INTERVAL
             return step % interval == 0
         return self.form == "pieces"
@@ -230,7 +233,8 @@ class GradientNoiseMonitor(NoiseHistory):
         if not step.measured:
             return numbers, SquaredGradNormSums()
         *extras, rank_sq, micro_batch_sq = numbers
-        # A sketch carries its own sums, and a rank without samples is no group.
+        # Contribute zeros if the sums are sent in the sketch's own all-reduce, or if this rank has
+        # no samples.
         if self.form == "sketch" or not step.weight:
             return extras, SquaredGradNormSums()
         return extras, SquaredGradNormSums(
@@ -282,7 +286,7 @@ class GradientNoiseMonitor(NoiseHistory):
         if sums.groups < 2:  # a short batch may reach only one rank
             return None
         assert self.current_step.mean_sq is not None, "measure_reduced_grad_norm comes first"
-        # The last element is the norm in the metric of the noise.
+        # The last element is the squared norm in the metric that the noise is measured in.
         mean_sq = float(self.current_step.mean_sq.wait_and_get_tensor()[-1])
         group_sums = GroupSums(sums.groups, samples, sums.weighted_sq, mean_sq)
         self._add_to_noise_average(group_sums)

@@ -108,7 +108,7 @@ class NoiseAverage:
             return None
 
         mean_square_n, next_mean_square = trailing_mean_sq_grad_norms(s2_n + mu2_n)  # m_t
-        # A step after nothing but zero gradients cannot be normalized, and gets no weight.
+        # If all preceding gradients were zero, a step cannot be normalized and gets weight 0.
         usable_n = mean_square_n > 0.0
         if not usable_n[-MIN_WINDOW:].any():
             return None
@@ -157,7 +157,8 @@ def trailing_mean_sq_grad_norms(square_n: FloatArray) -> tuple[FloatArray, float
     """
     width = min(_MEAN_SQUARE_STEPS, len(square_n))
     moving_means = np.convolve(square_n, np.full(width, 1.0 / width), "valid")
-    # The first steps have too few before them, so each takes the mean of the other first steps.
+    # The first `width` steps lack a full history, so each of them uses the mean of the other `width
+    # - 1`.
     first_sum = width * moving_means[0]
     leave_one_out_means = (first_sum - square_n[:width]) / (width - 1)
     mean_square_n = np.concatenate([leave_one_out_means, moving_means[:-1]])
@@ -194,7 +195,8 @@ def noise_scale_from_best_window(
         lengths: (windows,) the number of steps in each window.
         unit: The normalizer that converts the averages in `ratio` back to squared gradients.
     """
-    # A window describes its midpoint. Extrapolate to its end, and let the interval cover both.
+    # A window's average estimates B_S at the window's midpoint. Extrapolate to the latest step, and
+    # widen the interval to cover both values.
     drift = np.exp(ratio.log_drift)
     low = 1.0 + ratio.low * np.minimum(drift, 1.0)
     high = 1.0 + ratio.high * np.maximum(drift, 1.0)

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 _MIN_VECTORIZED_SEEDS = 256
-"""For fewer seeds, a call of torch for each is cheaper than 397 vector steps."""
+"""Below this many seeds, one torch call per seed is faster than the vectorized computation."""
 
 
 def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
@@ -29,7 +29,7 @@ def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
     for position in range(2, 398):
         word_N = _next_state_word(word_N, position)
     word_N ^= (joined_N >> 1) ^ ((joined_N & 1) * np.uint32(0x9908B0DF))
-    # Its tempering step.
+    # The generator's tempering step.
     word_N ^= word_N >> 11
     word_N ^= (word_N << 7) & 0x9D2C5680
     word_N ^= (word_N << 15) & 0xEFC60000

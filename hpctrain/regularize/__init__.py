@@ -42,8 +42,8 @@ __all__ += ["RegulariserConfig", "RegulariserTable"]  # released spellings, whic
 def require_fit(regularisers: Sequence[RegularizerConfig], gives: str) -> None:
     """Check that no regularizer appears twice, and that each suits the gradient reduction method.
 
-    One that adds to the reduced gradient cannot be used if the reduction yields a finished
-    parameter update.
+    A regularizer that adds to the reduced gradient cannot be used if the reduction yields a
+    finished parameter update.
 
     Local, pure.
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from hpctrain.regularize.config import Sam
 
 _SEED_STRIDE = 1_000_003
-"""Keeps apart the seeds of different replicas, to which the step is added."""
+"""Multiplies a replica's seed before the step is added, to keep the replicas' seeds apart."""
 
 
 class SharpnessAwarePerturbation(Regularizer):

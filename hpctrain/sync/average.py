@@ -56,7 +56,7 @@ from hpctrain.transport.tensor_collectives import NcclCollectives
 _GRADIENT_NORM_DECAY = 0.9**8  # GRAWA's smoothing factor, 0.43
 _MAX_PERIOD_FACTOR = 4
 
-# Keys in checkpoints, which keep their released names.
+# These checkpoint keys must not change, so that earlier checkpoints still load.
 _OUTER_MOMENTUM_KEY = "slow"
 _LR_SUMS_KEY = "round"
 _LR_SUMS_BY_PARAMETER_KEY = "round_by_parameter"
@@ -83,7 +83,7 @@ class LocalSgdRule(ShardedRule):
         self._lr_sums = torch.zeros(2, dtype=torch.float64, device="cpu")
         """Sum of the learning rates and number of steps since the last synchronization round."""
         self._lr_sums_T: Tensor | None = None
-        """That sum for each parameter, if an outer optimizer runs in a script."""
+        """Per-parameter sums of the learning rates; kept only for a script's outer optimizer."""
         self._grad_norm = torch.zeros(1, dtype=torch.float64, device="cpu")
         """Moving average over rounds of this replica's gradient norm; 0 before the first round."""
         is_int4 = config.wire_dtype == "int4"
@@ -118,7 +118,8 @@ class LocalSgdRule(ShardedRule):
         """
         if self._config.outer is not None and at.lr_by_parameter is not None:
             rates_T = torch.tensor(at.lr_by_parameter, dtype=torch.float64, device="cpu")
-            # Earlier steps of the round without rates by parameter count with the common rate.
+            # If earlier steps of this round had no per-parameter learning rates, start from the sum
+            # of the shared learning rate.
             earlier = self._lr_sums[0] if self._lr_sums_T is None else self._lr_sums_T
             self._lr_sums_T = earlier + rates_T
         self._lr_sums += torch.tensor([at.lr, 1.0], dtype=torch.float64, device="cpu")
@@ -160,15 +161,20 @@ class LocalSgdRule(ShardedRule):
         """Return the round's metrics and mean learning rate, and adapt the period. Collective."""
         vectors = [local_K, mean_K] if self._start_K is None else [local_K, mean_K, self._start_K]
         squares_MS, lr = self._gather_squares(vector_ops.squared_distances(vectors))
-        # The columns are |x_i - mean|^2 and, with a start, |x_i - start|^2 and |mean - start|^2.
+        # Column 0 is |x_i - mean|^2. If the round's starting parameters are kept, |x_i - start|^2
+        # and |mean - start|^2 follow.
         return self._make_metrics(lr, *squares_MS.mean(0).tolist()), lr
 
     def _gather_squares(self, squares_S: Tensor) -> tuple[np.ndarray, float]:
-        """Return each replica's sums of these numbers, and the mean learning rate. Collective."""
+        """Sum `squares_S` over each replica's shards, and all-gather the sums. Collective.
+
+        Returns one row per replica, and the largest of the replicas' mean learning rates.
+        """
         own = self.members.sum_over_shards(squares_S.cpu().numpy())
         lr_sum, n_steps = self._lr_sums
         stats_MS = self.members.gather([float(lr_sum / n_steps), *own])
-        # The replicas' rates may differ with their samples, but all must take the same step.
+        # The replicas' learning rates may differ, because they depend on the sample count. Use the
+        # maximum, so that all replicas take the same outer step.
         lr_M = stats_MS[:, 0]
         squares_MS = stats_MS[:, 1:]
         return squares_MS, float(lr_M.max())
@@ -220,10 +226,12 @@ class LocalSgdRule(ShardedRule):
                 ):
                     self._config.outer.step(x, average, u, rate)
             elif vector_ops.distance(mean, start) > rounding * vector_ops.norm(start):
-                # Their rate was 0, but they had moved before a resume, so keep the average.
+                # These parameters had a learning rate of 0 but moved before a resume, so keep their
+                # average.
                 start.copy_(mean)
             else:
-                # Their rate was 0, so the rounding error of the average must not move them.
+                # These parameters had a learning rate of 0, so restore them exactly, without the
+                # rounding error of the average.
                 mean.copy_(start)
 
     def _weighted_mean(
@@ -248,7 +256,7 @@ class LocalSgdRule(ShardedRule):
         self._int4.allreduce(part_K)
 
     def restart_round_from(self, params_P: Tensor) -> None:
-        """Take the shard that an outer rule has set as the round's start. Local."""
+        """Start the next round from the parameter shard that an outer rule has set. Local."""
         assert self._start_K is not None
         self._start_K.copy_(params_P)
 

@@ -29,10 +29,13 @@ if TYPE_CHECKING:
 _INT4_BYTES = 0.5 + 2 / 256
 """Bytes per element of a 4-bit message, with its scales."""
 _TRAFFIC_WARNING_RATIO = 1.1
-"""Top-k rounds get a warning from this multiple of the traffic of 4-bit rounds."""
+"""Warn if top-k rounds send at least this many times as much data as 4-bit rounds."""
 
 SavedVectors = list[tuple[int, int]]
-"""Pairs of a number of vectors of the model's size, and of how many copies of them differ."""
+"""The model-sized vectors in a rule's checkpoint, as (vectors, distinct copies) pairs.
+
+For example, (2, n_groups) means that each group of replicas saves two vectors of its own.
+"""
 
 BufferPolicy = Literal["mix", "own"]
 MomentumPolicy = Literal["keep", "mix", "reset"]
@@ -127,9 +130,10 @@ class RuleTable(KindConfig):
         return False
 
     def may_have_need(self, name: Literal["reads_gradient_norm", "needs_rebuild"]) -> bool:
-        """Return False only if the class declares that its rule does not have this need. Local.
+        """Return the flag `name`, or True if it was not declared for this class's rule. Local.
 
-        A class that overrides `build` does not inherit a False, which was said of another rule.
+        A subclass that overrides `build` creates a different rule than its parent, so it does not
+        inherit the parent's value of the flag.
         """
         for cls in type(self).__mro__:
             if name in vars(cls):
@@ -286,7 +290,11 @@ class Average(RuleTable):
         return not has_own_period and self.outer.lr is None
 
     def for_replicas(self, count: int) -> Average:
-        """Return this section with what the rule "fixed" chooses for `count` replicas. Local."""
+        """Return this section with its automatic settings chosen for `count` replicas. Local.
+
+        Only an orthogonal outer step with rule = "fixed" derives its period and outer learning rate
+        from the number of replicas.
+        """
         if not isinstance(self.outer, Orthogonal) or self.is_scheduled:
             return self
         every = orthogonal_period(count) if self.every == "auto" else self.every
@@ -299,7 +307,10 @@ class Average(RuleTable):
         return self.is_scheduled and self.every == "auto" and not self.schedule
 
     def period(self, epoch: float) -> int:
-        """Return the period at an epoch, or a scheduled one at the peak learning rate. Local."""
+        """Return the synchronization period at an epoch. Local.
+
+        If the period follows the learning rate, return its value at the peak learning rate.
+        """
         return PERIOD_AT_PEAK if self.has_scheduled_period else super().period(epoch)
 
     def describe(self) -> str:
@@ -334,7 +345,7 @@ class Average(RuleTable):
 
     @property
     def n_optional_vectors(self) -> int:
-        """Number of vectors of an orthogonal outer step, other than its center. Local."""
+        """Number of state vectors that a compact checkpoint leaves out. Local."""
         if not isinstance(self.outer, Orthogonal):
             return 0
         # The momentum, and under the rule "scheduled" also the previous round's mean change.
@@ -349,7 +360,7 @@ class Average(RuleTable):
             )
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each group's start of the round and outer optimizer, if it keeps them. Local."""
+        """Count each group's saved vectors: starting parameters and outer state. Local."""
         if self.is_scheduled:
             return [(3, n_groups)]  # the start, the momentum and the previous mean change
         if self.outer:
@@ -452,7 +463,7 @@ class Leader(RuleTable):
         return self.score == "train_loss"
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each replica's copy of the last leader, which only `drip` needs. Local."""
+        """Count the saved vectors: with `drip`, one copy of the leader per replica. Local."""
         return [(1 if self.drip else 0, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:
@@ -482,7 +493,7 @@ class Elastic(RuleTable):
     reads_gradient_norm = False
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each group's center variable. Local."""
+        """Count the saved vectors: one center variable per group. Local."""
         return [(1, n_groups)]
 
     def build(self, context: RuleContext) -> Rule:
@@ -515,7 +526,7 @@ class Downpour(RuleTable):
         return True
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each group's parameter server. Local."""
+        """Count the saved vectors: the parameter server's weights, once per group. Local."""
         return [(1, n_groups)]
 
     def build(self, context: RuleContext) -> Rule:
@@ -607,7 +618,7 @@ class FedAware(RuleTable):
         )
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each replica's start of the round and moving average. Local."""
+        """Count each replica's saved vectors: starting parameters and update average. Local."""
         return [(2, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:
@@ -686,7 +697,7 @@ class Qsparse(RuleTable):
         return f"{super().describe()} (top-k of {100 * self.density:.3g} % by a sparse all-gather)"
 
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
-        """Return each group's start of the round and each replica's residual. Local."""
+        """Count the saved vectors: one center per group, and one residual per replica. Local."""
         return [(1, n_groups), (1, n_replicas)]
 
     def build(self, context: RuleContext) -> Rule:

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import FedAware
 
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _DELTA_EMA_KEY = "moved"
 
 
@@ -150,7 +150,10 @@ class FedAwareRule(PeriodicRule):
         self.record_sync_round(at, metrics | {"largest_weight": float(weights_M.max())})
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
-        """Take `vector_N[where]` as the round's start, and forget its past updates. Local."""
+        """Restart the parameters in `where` from `vector_N`, and zero their average update.
+
+        Local.
+        """
         self._start_P[where] = vector_N[: len(self._start_P)][where]
         self._delta_ema_P[where] = 0.0
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import Gossip
 
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _N_ROUNDS_KEY = "held"
 
 

@@ -15,12 +15,12 @@ from hpctrain.params.fsdp_shards import FsdpShards
 
 @dataclass(frozen=True)
 class MatrixRange:
-    """A weight matrix within the payload, stored row by row."""
+    """The location of a row-major weight matrix in the flat parameter vector."""
 
     position: int
-    """The index of its parameter."""
+    """The index of the parameter that holds the matrix."""
     where: slice
-    """Its range in the payload; under FSDP, that of this rank's rows."""
+    """The matrix's range in the flat vector; under FSDP, the range of this rank's rows."""
     rows: int
     """The number of rows of the whole matrix."""
 
@@ -36,7 +36,7 @@ def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> li
             a parameter of shape (experts, rows, columns) as one matrix for each expert.
 
     Raises:
-        ConfigError: FSDP shards one of them by another dimension than its first.
+        ConfigError: FSDP shards a matrix along a dimension other than the first.
     """
     excluded = embedding_weights(flat.module)
     stacks: set[Tensor] = set()
@@ -75,8 +75,9 @@ def _find_output_layers(module: nn.Module) -> set[Tensor]:
     found: set[Tensor] = set()
     for shape in {embedding.shape for embedding in embeddings}:
         alike = [matrix for matrix in matrices if matrix.shape == shape]
-        # Hidden matrices can have that shape too, such as 1,024 x 1,024 beside 1,024 positions.
-        # They recur in every block, and an output layer comes after them.
+        # A hidden matrix can have an embedding's shape too, such as 1,024 x 1,024 in a model with
+        # 1,024 positions. Hidden matrices recur in every block, so accept a matrix only if no other
+        # has this shape or if it is the model's last one.
         if len(alike) == 1 or (alike and alike[-1] is matrices[-1]):
             found.add(alike[-1])
     return found
@@ -92,7 +93,7 @@ def _find_stacked_experts(module: nn.Module) -> set[Tensor]:
 
 
 def _split_into_experts(weight: Tensor, where: slice) -> list[slice]:
-    """Return each expert's range within `where`. It is empty if another FSDP shard holds it."""
+    """Return each expert's range within `where`; empty for experts on another FSDP rank."""
     start = where.start
     shard = shard_for_checkpoint(weight).pieces if is_dtensor(weight) else None
     if shard and shard.spans:

@@ -13,14 +13,16 @@ AllReduce = Callable[[Communicator, np.ndarray], None]
 """A collective function that sums a vector in place over a communicator's ranks."""
 
 _WINDOW_BYTES = 1 << 21
-"""The most shared memory per rank; longer vectors pass through it in blocks."""
+"""Maximum bytes of shared memory per rank. Longer vectors are summed block by block."""
 
 
 class HierarchicalAllreduce:
     """Sums within each node in shared memory, then between the nodes. Collective to create.
 
-    Each of a node's first ranks owns one slice of the vector. A rank's window has one slot per
-    slice: it offers its summands in the slots of the others, and its finished sum in its own.
+    The vector is cut into as many slices as the smallest node has ranks, and local rank i sums
+    (owns) slice i. Each rank's shared-memory window has one slot per slice. A rank writes its
+    inputs to the slots of the slices that other ranks own, and its finished sum to the slot of its
+    own slice.
 
     Args:
         across: The communicator of the participating ranks.
@@ -35,7 +37,9 @@ class HierarchicalAllreduce:
         self._slot_bytes = itemsize * (window_elements // self._n_slices + 1)
         self._window = across.node().window(self._n_slices * self._slot_bytes)
         if across.topology.n_nodes > 1:
-            across.cross()  # creating it is collective, and later only the owners ask for it
+            # Create the cross-node communicator now: that is collective, and later only the slice
+            # owners call `cross()`.
+            across.cross()
 
     def slices(self, n: int) -> list[slice]:
         """Return the slice of a vector of n elements that each owner sums. Local."""
@@ -80,7 +84,7 @@ class HierarchicalAllreduce:
         self._window.close()
 
     def _iter_blocks(self, slices: list[np.ndarray]) -> Iterator[list[np.ndarray]]:
-        """Yield the next block of every slice, once all ranks are done with the last ones."""
+        """Yield one block of every slice at a time, with a fence between successive blocks."""
         length = self._slot_bytes // slices[0].itemsize
         for start in range(0, len(slices[0]), length):
             if start:

@@ -74,9 +74,9 @@ _REQUEST_BYTES = 8
 _SCORE_BYTES = 16
 """A score and the sender's step, as two float64."""
 _REPLY_HEADER_BYTES = _SCORE_BYTES
-"""Precedes the parameters in a reply, and makes even a tiny model's reply the longest message."""
+"""Size of a reply's header, which makes a reply the longest message even for a tiny model."""
 _STEP_BYTES = 8
-"""The start of that header: the sender's step, as an int64."""
+"""Size of the first field of a reply's header: the sender's step, as an int64."""
 
 
 def build_leader_sgd_rule(
@@ -193,7 +193,8 @@ class LeaderSgdRule(ShardedRule):
             leader_K = vector_ops.empty_vector(len(local_K), local_K.dtype, local_K.device)
         self.members.broadcast_shard(leader_K, leader)
 
-        # The whole vector is one range, unless the pull follows rates that differ by parameter.
+        # All parameters share one pull strength, unless the pull follows the learning rate and the
+        # parameters have different learning rates.
         rates = at.lr_by_parameter if self._config.pull_follows_lr else None
         for where, lr in self._payload.split_by_value(rates, at.lr):
             in_shard = self.shard.locate(where)
@@ -302,7 +303,7 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
         self._mailbox = context.members.mailbox()
         self._peer_scores = [_PeerElectionScore() for _ in range(context.members.size)]
         self._last_election_step: int | None = 0
-        """None after a resume, until the next step."""
+        """The step of the last election; None between a resume and the next step."""
         self._pending_leader: int | None = None
         """The replica whose parameters were requested and have not arrived yet."""
         self.pulls = 0
@@ -323,7 +324,8 @@ class AsyncLeaderSgdRule(AsyncSyncRule):
             return
         self._handle_peer_messages(self._mailbox.poll(), at)
         period = self._config.period(at.epoch)
-        if self._last_election_step is None:  # keep the steps of an uninterrupted run
+        # After a resume, hold elections at the same steps as an uninterrupted run would.
+        if self._last_election_step is None:
             self._last_election_step = int((at.step - 1) // period * period)
         if at.step - self._last_election_step >= period:
             self._last_election_step = at.step

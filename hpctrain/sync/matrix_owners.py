@@ -1,8 +1,9 @@
-"""Brings each matrix of a reduce-scattered vector to one rank, and its result back.
+"""Gathers each matrix of a reduce-scattered vector on one rank, and scatters the result back.
 
-A matrix may lie in the slices of several replicas, and in the shards of several of their ranks. It
-is gathered first between the replicas, and then within the owner's replica. The pieces travel in
-bfloat16, over NCCL where it can run. `owner_assignment.py` chooses the owners.
+That rank, the matrix's owner, orthogonalizes it. A matrix may be spread over several replicas, and
+over several ranks (shards) of each. It is gathered first between the replicas, and then within the
+owner's replica. The pieces are sent in bfloat16, over NCCL if available. `owner_assignment.py`
+chooses the owners.
 """
 
 from __future__ import annotations
@@ -20,12 +21,12 @@ from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.transport.tensor_collectives import TensorCollectives
 
 _BATCH_ELEMENTS = 1 << 25
-"""An owner takes no further matrix from its replica's ranks once it holds so many elements."""
+"""Number of gathered elements at which an owner's batch of matrices is full, to bound memory."""
 
 
 @dataclass(frozen=True)
 class _Route:
-    """Where the consecutive pieces of a vector lie, and the rank at which they are joined."""
+    """The ranks that hold a vector's consecutive pieces, and the root that gathers them."""
 
     root: int
     lengths: dict[int, int]
@@ -47,7 +48,7 @@ class _Matrix:
     position: int
     rows: int
     own: slice
-    """Its range in this rank's slice."""
+    """The matrix's range in this rank's slice of the vector."""
     between_replicas: _Route
     within_replica: _Route
 
@@ -59,7 +60,8 @@ class MatrixOwners:
         matrices: The matrices of the payload.
         slices: The range of the payload that each rank of `members.across` holds.
         members: The rule's replicas.
-        balanced: Relieve the replicas that would receive most. This changes what is rounded.
+        balanced: Move matrices away from the replicas that would receive the most data. This
+            changes which pieces are rounded to bfloat16.
     """
 
     def __init__(
@@ -95,17 +97,20 @@ class MatrixOwners:
     def transform(
         self, slice_L: Tensor, apply: Callable[[Tensor], None], is_chosen: Callable[[int], bool]
     ) -> None:
-        """Have each matrix changed in place by its owner. Collective over the group.
+        """Run `apply` on each matrix at its owner, in place. Collective over the group.
 
         Args:
             slice_L: This rank's slice of the vector, which gets its part of the results.
             apply: Changes an (m, n) matrix in place.
-            is_chosen: Says, equally on all ranks, whether a parameter of this index is included.
+            is_chosen: Returns True for the indices of the parameters to transform; it must agree on
+                all ranks.
         """
         matrices = [matrix for matrix in self._matrices if is_chosen(matrix.position)]
         outer = [(matrix.between_replicas, slice_L[matrix.own]) for matrix in matrices]
-        if self._across is None:  # a surplus rank has no pieces, but NCCL needs all ranks' calls
-            # Its `slice_L` is empty, and stands for its part of each matrix of this replica.
+        # A rank without a shard has no pieces, but NCCL needs every rank of the replica to join the
+        # collectives below.
+        if self._across is None:
+            # The empty `slice_L` serves as this rank's part of each matrix that its replica owns.
             parts = {
                 i: slice_L for i, (route, _) in enumerate(outer) if route.root == self._replica
             }
@@ -119,7 +124,7 @@ class MatrixOwners:
     def _transform_within_replica(
         self, parts: Sequence[tuple[_Matrix, Tensor]], apply: Callable[[Tensor], None]
     ) -> None:
-        """Have matrices changed, given this shard's parts of them. Collective over the shards."""
+        """Gather, transform and scatter matrices within a replica. Collective over its shards."""
         inner = [(matrix.within_replica, part) for matrix, part in parts]
         wholes = _gather(self._shards, inner)
         for index, whole_N in wholes.items():
@@ -129,12 +134,13 @@ class MatrixOwners:
 
 
 def _divide_into_batches(routes: dict[int, _Route]) -> list[list[int]]:
-    """Return the routes' keys in batches of bounded size, in which the roots work side by side."""
+    """Split the routes' keys into batches, limiting the elements that each root gathers."""
     batches: dict[int, list[int]] = defaultdict(list)
     batch_of_root: Counter[int] = Counter()
     elements_of_root: Counter[int] = Counter()
     for key, route in routes.items():
-        if not route.travels:  # it needs no memory
+        # A matrix that is already on its root needs no receive buffer.
+        if not route.travels:
             batches[0].append(key)
             continue
         batches[batch_of_root[route.root]].append(key)

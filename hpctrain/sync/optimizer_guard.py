@@ -1,9 +1,10 @@
-"""Makes what a round writes to the parameters survive the optimizer's next step.
+"""Keeps an optimizer's master weights from undoing a synchronization round.
 
-The copies of the weights that `optimizer/weight_copies.py` finds move with the parameters. For any
-other copy there is a check. If a round follows H steps, an ordinary step undoes at most about 1/H
-of it, however different the replicas' data are. A step that starts from a stale copy undoes all of
-it. With H = 1 the two cannot be told apart.
+Some optimizers keep their own copy of the weights, and overwrite the parameters from it. The copies
+that `optimizer/weight_copies.py` finds are updated along with the parameters. Any other copy is
+detected by its effect. If rounds are H steps apart, an ordinary step undoes at most about 1/H of a
+round's parameter change, however different the replicas' data are. A step that starts from a stale
+copy undoes the whole change. With H = 1 the two cases cannot be told apart.
 """
 
 from __future__ import annotations
@@ -25,16 +26,20 @@ _SAMPLED_PARAMETERS = 8
 _SAMPLED_ELEMENTS = 1024
 """The most elements that are read of each sampled parameter."""
 _MIN_MOVED_ELEMENTS = 16
-"""A step can return fewer elements to their former values by chance."""
+"""A round that changes fewer sampled elements is not checked; a step could undo it by chance."""
 _SURVIVING_SHARE = 0.6
-"""A round counts as undone if a step leaves less than this share of what an ordinary one does."""
+"""Threshold for counting a round as undone.
+
+A round is undone if the next step preserves less than this fraction of the parameter change that an
+ordinary step would preserve.
+"""
 _MIN_UNDONE_ROUNDS = 3
 _MAX_CHECKED_ROUNDS = 100
 
 
 @dataclass
 class _SampledRound:
-    """Some elements of the parameters, each (K,), around one round."""
+    """K sampled parameter elements before a round, after it, and after the next step."""
 
     parameters: list[Tensor]
     steps: int
@@ -76,7 +81,7 @@ class OptimizerGuard:
 
     @contextmanager
     def running_rules(self) -> Iterator[None]:
-        """Treat a `with` block as a round from the moment at which it calls `before_access`."""
+        """Run sync rules in a `with` block; a round begins at the first `before_access` call."""
         self._rules_are_running = True
         try:
             yield
@@ -85,12 +90,14 @@ class OptimizerGuard:
             self._end_round()
 
     def run_after_round(self, action: Callable[[], None]) -> None:
-        """Complete the copies, and then call a function that needs them, such as a reset."""
+        """Update the optimizers' weight copies, then call `action`, such as a state reset."""
         self._end_round()
         action()
 
     def before_access(self) -> None:
-        """Note that a rule is about to read or write the parameters. Reading may alias them.
+        """Note that a rule is about to read or write the parameters.
+
+        A read also begins a round, because it may return a view through which the rule writes.
 
         Raises:
             UsageError: The optimizer's steps have undone most rounds so far.
@@ -102,7 +109,7 @@ class OptimizerGuard:
             self._round_exit.enter_context(self._sampling_round())
 
     def after_step(self) -> None:
-        """Count an update, before the rules that follow it."""
+        """Count an optimizer step. Call this before the sync rules run for that step."""
         self._steps += 1
         if self._round is not None and self._round.next_step_K is None:
             self._round.next_step_K = _sample(self._round.parameters)

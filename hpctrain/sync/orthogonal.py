@@ -72,7 +72,7 @@ class OrthogonalOuterRule(LocalSgdRule):
         self._apply_settings(config)
 
     def _apply_settings(self, config: Average) -> None:
-        """Set up what depends on the rule, "scheduled" or "fixed". Collective over the group."""
+        """Set up the matrix owners and state for `config.rule`. Collective over the group."""
         self._config = config.for_replicas(self.members.size)
         scheduled = self._config.is_scheduled
         matrices = self._payload.hidden_matrices(scheduled=scheduled)
@@ -129,7 +129,8 @@ class OrthogonalOuterRule(LocalSgdRule):
         if previous_L is not None:
             products += [vector_ops.norm(previous_L) ** 2, vector_ops.dot(mean_L, previous_L)]
         products_MS, lr = self._gather_squares(torch.stack(products))
-        # Each replica has a whole change of its own, but only a slice of the mean change.
+        # Each replica reports the squared norm of its whole change, so these are averaged. It holds
+        # only a slice of the mean change, so those squared norms are summed.
         local_sq = float(products_MS[:, 0].mean())
         mean_sq = float(products_MS[:, 1].sum())
         # The variance of the changes, which quantization can make slightly negative.
@@ -161,7 +162,7 @@ class OrthogonalOuterRule(LocalSgdRule):
     def _advance_schedule(self, at: TrainingStepInfo, cosine: float) -> float:
         """Choose the next period, and return this round's drift. Collective over the group.
 
-        `cosine` is that between this round's mean change and the previous one's.
+        `cosine` is the cosine between the mean parameter changes of this and the previous round.
         """
         beta = outer_schedule.largest_momentum(self._context.optimizer_groups())
         if self._config.momentum == "reset":
@@ -205,7 +206,10 @@ class OrthogonalOuterRule(LocalSgdRule):
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the state, and the run's rule unless one is given. Collective."""
+        """Restore the state from a checkpoint. Collective.
+
+        A run that was saved with rule = "fixed" keeps it, unless the configuration sets `rule`.
+        """
         counters = state.counters
         # Only the rule "scheduled" saves its next period.
         was_fixed = bool(counters) and "next_period" not in counters

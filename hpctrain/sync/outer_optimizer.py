@@ -91,7 +91,7 @@ class Orthogonal(Table):
 
 
 def orthogonal_period(replicas: int) -> int:
-    """Return the steps per round of the rule "fixed" on so many replicas.
+    """Return the steps per round that rule = "fixed" uses for this number of replicas.
 
     More replicas share the same batch, so each drifts faster. This and `orthogonal_lr` are fitted
     to a small GPT with AdamW (docs/methods/local-sgd-and-diloco.md).
@@ -100,7 +100,7 @@ def orthogonal_period(replicas: int) -> int:
 
 
 def orthogonal_lr(replicas: int) -> float:
-    """Return the outer learning rate of the rule "fixed" on so many replicas."""
+    """Return the outer learning rate that rule = "fixed" uses for this number of replicas."""
     return 1.5 * math.pow(min(replicas, 64), 0.2)
 
 

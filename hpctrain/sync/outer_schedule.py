@@ -1,7 +1,8 @@
-"""The numbers of OrthoLoCo's rule "scheduled": its period, outer learning rate and drift.
+"""Formulas for the period, outer learning rate and drift of OrthoLoCo's rule = "scheduled".
 
-M replicas report the changes d_i with the mean d at step t, after a round of h steps. The round
-before had d' and h'. beta is the inner optimizer's momentum coefficient.
+At step t, after a round of h steps, M replicas have the parameter changes d_i with the mean d. d'
+and h' belong to the previous round. beta is the inner optimizer's momentum coefficient. The drift
+is the weight with which the outer step adds the update that was not orthogonalized.
 
     D = mean of |d_i|^2 / |d|^2                                 the diversity
     outer learning rate = 1 + sqrt(D) / 2
@@ -62,7 +63,8 @@ def drift(cosine: float, beta: float, steps: float, previous_steps: float) -> fl
 def largest_momentum(groups: Iterable[Mapping[str, Any]]) -> float:
     """Return the largest momentum coefficient in the settings of parameter groups, or 0. Local.
 
-    With a smaller one, the other groups' momentum would count as drift and enlarge the step.
+    With a smaller coefficient, `drift` would mistake some groups' momentum for steady progress, and
+    enlarge the outer step.
     """
     largest = 0.0
     for group in groups:

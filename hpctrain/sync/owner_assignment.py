@@ -1,8 +1,9 @@
 """Chooses the rank that orthogonalizes each matrix. Everything is local and pure.
 
-The owner is the rank that holds the matrix's middle. So the owners get equal shares as far as whole
-matrices allow, and a matrix within one slice does not travel. By chance, several ranks of one
-replica may then fetch large pieces over the same link; balancing hands some of these on.
+That rank is the matrix's owner. By default it is the rank that holds the matrix's middle element,
+so the owners get about equal work, and a matrix that lies on a single rank is not sent. Several
+ranks of one replica may then happen to receive large pieces over the same link. Balancing reassigns
+some of those matrices to other replicas.
 """
 
 from __future__ import annotations
@@ -11,11 +12,11 @@ from collections import Counter
 from collections.abc import Sequence
 
 Pieces = dict[int, int]
-"""The number of a matrix's elements in each replica that holds some, in ascending order."""
+"""Maps each replica that holds part of a matrix to that part's size, in replica order."""
 
 _MAX_OVER_MEAN = 2
 _NEGLIGIBLE_ELEMENTS = 1 << 22
-"""A replica that receives at most so many is not relieved, since that adds to the total bytes."""
+"""Balancing adds traffic, so it skips a replica that receives at most this many elements."""
 
 
 def count_overlaps(where: slice, slices: Sequence[slice]) -> Pieces:
@@ -33,7 +34,7 @@ def assign_owners(
     for number, by_shard in enumerate(matrices):
         sizes = [sum(pieces.values()) for pieces in by_shard]
         largest = [shard for shard, size in enumerate(sizes) if size == max(sizes)]
-        # Shards with equally large parts take turns.
+        # Break ties between equally large shards round-robin.
         shards.append(largest[number % len(largest)])
         replicas.append(_find_middle(by_shard[shards[-1]]))
     if balanced:
@@ -58,7 +59,10 @@ def _find_middle(pieces: Pieces) -> int:
 
 
 def _balance(owners: list[int], held: Sequence[Counter[int]], n_replicas: int) -> None:
-    """Change owners in place until none receives over twice the mean, or no move relieves it."""
+    """Reassign matrices in place until no replica receives more than twice the mean volume.
+
+    Balancing stops early if no reassignment lowers the busiest replica's load.
+    """
     sizes = [pieces.total() for pieces in held]
 
     def fetched(matrix: int, replica: int) -> int:
@@ -70,7 +74,8 @@ def _balance(owners: list[int], held: Sequence[Counter[int]], n_replicas: int) -
     limit = max(_MAX_OVER_MEAN * sum(loads) / n_replicas, _NEGLIGIBLE_ELEMENTS)
     while max(loads) > limit:
         busiest = loads.index(max(loads))
-        # Of all moves that relieve the busiest replica, take the one whose taker ends lowest.
+        # Move one matrix away from the busiest replica. Choose the matrix and the new owner so that
+        # the new owner's resulting load is smallest.
         load, matrix, taker = min(
             (loads[replica] + fetched(matrix, replica), matrix, replica)
             for matrix, owner in enumerate(owners)

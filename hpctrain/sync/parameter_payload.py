@@ -72,7 +72,7 @@ class FlatParameterPacker:
         """Shapes of the buffers that the payload includes, by name."""
         ignored = torch_compat.names_ignored_by_ddp(flat.module)
         self._released_parts = [(s.numel(), n not in ignored) for n, s in self._shapes.items()]
-        """The size of each buffer in a payload of release 0.3.0, and whether this one has it."""
+        """For each buffer that release 0.3.0 packed: its size, and whether it is still packed."""
         self._shapes = {n: shape for n, shape in self._shapes.items() if n not in ignored}
         self._reset_optimizer = reset_optimizer
         dtypes = {parameter.dtype.to_real() for parameter in flat.parameters}
@@ -194,9 +194,9 @@ class FlatParameterPacker:
                 self.write(extras, values_K)
 
     def undo_rounding(self, where: slice, values_K: Tensor, center_K: Tensor) -> None:
-        """Add to the values of bfloat16 parameters what the center lost when they took it. Local.
+        """Add back the rounding error from writing `center_K` to bfloat16 parameters. Local.
 
-        Their distance from the center is then their change since they were set to it.
+        Afterward, `values_K - center_K` is only the change that training has made since that write.
 
         Args:
             where: A range of the parameters.

@@ -65,16 +65,17 @@ class PayloadShard:
         """Return the range of the shard that a range of the payload covers. Local."""
         start = max(where.start - self.where.start, 0)
         stop = max(where.stop - self.where.start, 0)
-        return slice(start, stop)  # indexing cuts off what lies beyond the shard's end
+        # The stop may exceed the shard's length, because slicing clamps it.
+        return slice(start, stop)
 
     def new_zeros(self) -> Tensor:
         """Return (K,) zeros for a rule's state. Local."""
         return torch.zeros(self.size, dtype=self._payload.dtype, device=self._payload.device)
 
     def for_checkpoint(self, state_K: Tensor, *, is_common: bool = False) -> Placed:
-        """Label a shard of a rule's state with its range, so that others can resume it. Local.
+        """Wrap a shard of a rule's state with its range, so that a resume can reshard it. Local.
 
-        A state that `is_common` to the replicas, such as their center, is written only once.
+        Set `is_common` if the state is identical on all replicas; it is then written only once.
         """
         span = StridedRange.contiguous(self.where.start, self.where.stop)
         # This describes one replica; `mark_state_per_replica` numbers them all later.
@@ -83,7 +84,10 @@ class PayloadShard:
         return Placed(state_K, "pieces", "keep", layout, is_common=is_common)
 
     def from_checkpoint(self, saved: Placed) -> Tensor:
-        """Return the (K,) shard of a saved state, which is whole up to release 0.3.0. Local."""
+        """Return this rank's (K,) shard of a saved state vector. Local.
+
+        Releases up to 0.3.0 saved the whole vector instead of shards.
+        """
         is_whole = saved.shape == (self._stop,)
         if is_whole:
             return saved.tensor[self.where]

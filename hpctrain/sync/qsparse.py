@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from hpctrain.sync.config import Qsparse
 
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _RESIDUAL_KEY = "memory"
 
 
@@ -175,7 +175,8 @@ class QsparseLocalSgdRule(ShardedRule):
         select = self._select_on_cpu if params_K.is_cpu else self._select_on_gpu
         indices_E, values_E, unselected_sq = select(params_K)
         if not all_finite(values_E):
-            # The other replicas still wait for a message. Its infinite norm makes all of them stop.
+            # The other replicas are waiting, so send an empty message with an infinite residual
+            # norm, which makes all replicas raise `NonFinite`.
             indices_E = indices_E[:0]
             values_E = values_E[:0]
             unselected_sq = math.inf
@@ -227,7 +228,8 @@ class QsparseLocalSgdRule(ShardedRule):
         """Return min(1, median_j |sent_j| / |sent_i|) for each replica, or 1 without clipping."""
         if not self._config.clip_to_median or not sent_sq_M.any():
             return np.ones(self.members.size)
-        # One of two replicas cannot raise the lower median. Empty messages do not count.
+        # Use the lower median, so that a spike on one of two replicas cannot raise the threshold.
+        # Empty messages are ignored.
         median_sq = statistics.median_low(sent_sq_M[sent_sq_M > 0.0])
         factors_M: np.ndarray = np.sqrt(median_sq / np.maximum(sent_sq_M, median_sq))
         return factors_M

@@ -202,7 +202,7 @@ class ReplicaGroup:
 
     @property
     def _has_surplus_ranks(self) -> bool:
-        """True if some ranks of this replica have no `across`, and must be told its results."""
+        """True if this replica has ranks without a shard, which get results by broadcast."""
         return len(self.parts) < self.inside.size
 
     @property
@@ -258,7 +258,7 @@ class ReplicaGroup:
         return State(tensors, state.counters)
 
     def was_alone(self, state: State) -> bool:
-        """Return True if the state is of another layout, with a group of one replica. Local."""
+        """Return True if `state` was saved under another layout with a one-replica group. Local."""
         layout = state.counters.get("layout")
         if layout is None:  # in the first release, only a single replica saved replicated tensors
             placements = {placed.placement for placed in state.tensors.values()}
@@ -318,7 +318,7 @@ class ReplicaGroup:
             self._across_collectives.broadcast(shard_K, root)
 
     def sum_over_shards(self, numbers: np.ndarray) -> np.ndarray:
-        """Sum in place, and return, what each rank counted in its shard. Collective over them."""
+        """Sum `numbers` in place over `shards`, and return the array. Collective over `shards`."""
         if self.shards.size > 1:
             self.shards.allreduce(numbers)
         return numbers
@@ -331,7 +331,10 @@ class ReplicaGroup:
             by(self.across, part_K)
 
     def _sum_compressed_on_gpu(self, shard_K: Tensor, by: TensorAllReduce) -> None:
-        """Sum exactly within each node, and then with `by`, on the same slices as a CPU."""
+        """Sum a GPU shard exactly within each node, and then between the nodes with `by`.
+
+        The shard is cut into the same slices as on the CPU path.
+        """
         assert self.across is not None
         if self._node_allreduce is None:
             by(self.across, shard_K)

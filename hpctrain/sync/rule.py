@@ -4,7 +4,7 @@ A rule's state follows the model. Many rules keep a copy of the weights (a cente
 the round) and a history of updates (a residual, or outer momentum). Such a rule sets
 `keeps_weights` and implements `restart_parameters`, and `RuleChain` then ensures the following.
 
-Weights that a script sets are no update (`weight_watcher.py` tells the two apart).
+Weights that a script assigns do not count as a training update (see `weight_watcher.py`).
     If all ranks set the same weights before the first step, every rule is built again, as if they
     had been there from the start. Otherwise the parameters that any replica has set are averaged
     without compression at the rule's next round, and the rule restarts them from that average.
@@ -213,9 +213,12 @@ class PeriodicRule(AcceptsReleasedNames):
     keeps_weights = False
     """True if the rule keeps a copy of the weights, and implements `restart_parameters`."""
     is_idle_alone = False
-    """True if the rule does not update that copy while its group has a single replica."""
+    """True if the rule does not update its copy of the weights in a group of one replica."""
     pulls_between_rounds = False
-    """True if `observe` uses that copy. Set parameters then restart at once, without averaging."""
+    """True if `observe` uses the rule's copy of the weights at every step.
+
+    Parameters that a script overwrites are then copied into it at once, without averaging.
+    """
 
     def __init__(
         self, config: RuleTable, context: RuleContext, period: Callable[[float], int] | None = None
@@ -253,7 +256,7 @@ class PeriodicRule(AcceptsReleasedNames):
         """
 
     def restart_parameters(self, vector_N: Tensor, where: slice) -> None:
-        """Copy `vector_N[where]` into the rule's weights, and forget their past updates. Local.
+        """Copy `vector_N[where]` into the rule's weights, and clear that range's history. Local.
 
         Args:
             vector_N: (N,) the packed payload.
@@ -310,7 +313,7 @@ class ShardedRule(PeriodicRule):
         raise NotImplementedError("a sharded rule must implement run_sharded_round")
 
     def run_sync_round(self, at: TrainingStepInfo, vector_N: Tensor) -> None:
-        """Run a round on a whole host vector, for a user's rule that extends this. Collective."""
+        """Run a round on the whole host vector; user-defined subclasses call this. Collective."""
         everything = slice(0, len(vector_N))
         self._payload.write(everything, vector_N)
         self.run_sharded_round(at)

@@ -28,9 +28,9 @@ from hpctrain.sync.rule import PeriodicRule, Phase, Rule, ShardedRule, TrainingS
 from hpctrain.sync.weight_watcher import WeightWatcher
 
 _MAX_RESTARTS = 10
-"""Consecutive rounds with set parameters after which the user is warned."""
+"""Warn once a script has overwritten parameters in this many consecutive rounds."""
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _ROUND_METRICS_KEY = "tally"
 
 
@@ -75,7 +75,7 @@ class NamedSyncRule:
             self.payload.unpack()
 
     def restart_round(self) -> None:
-        """Start the rule's next round from what an outer rule has set. Collective."""
+        """Start the rule's next round from the parameters set by an outer rule. Collective."""
         if isinstance(self.rule, PeriodicRule):
             view = self.view
             params_range = view.locate(slice(0, self.payload.n_params))
@@ -89,7 +89,7 @@ class RuleChain:
     empty.
 
     Attributes:
-        guard: Makes the rounds survive the steps of the optimizers that are added to it.
+        guard: Keeps the optimizers' master weights from undoing a round.
     """
 
     def __init__(self, rules: Sequence[NamedSyncRule], guard: OptimizerGuard | None = None) -> None:
@@ -99,11 +99,14 @@ class RuleChain:
             named.payload.before_access = self._before_access
         self._restarts_in_a_row = [0] * len(rules)
         self.watcher: WeightWatcher | None = None
-        """Reports the parameters that a script has set; None if there is no need to know."""
+        """Detects parameters that a script overwrites; None if detection is not needed."""
         self.borrow_parameters: Callable[[], AbstractContextManager[None]] = nullcontext
         """Returns the context in which rules may access a script's parameters."""
         self._phase_exit: ExitStack | None = None
-        """Closes with the running phase; None outside one, and once it has borrowed."""
+        """Exit stack that closes when the current phase (before or after the update) ends.
+
+        It is None outside a phase, and after `_borrow_once` has run in this phase.
+        """
         self.after_outermost_round: Callable[[ReplicaGroup, int], None] | None = None
         """Called with the last rule's group and the step, after each round of that rule."""
 
@@ -151,7 +154,8 @@ class RuleChain:
         """Return the rules' sections with the automatic settings that they use here. Local."""
         resolved: list[RuleTable] = []
         for config, named in zip(configs, self._rules, strict=True):
-            if isinstance(named.rule, OrthogonalOuterRule):  # a checkpoint may have chosen its rule
+            # A resume may have switched this method from "scheduled" to "fixed".
+            if isinstance(named.rule, OrthogonalOuterRule):
                 resolved.append(named.rule.settings)
             else:
                 resolved.append(config.for_replicas(named.rule.members.size))
@@ -242,7 +246,8 @@ class RuleChain:
             if saved.counters and not saved.counters.get("sums_over_shards"):
                 rule.members.shards = rule.members.inside  # as FSDP runs of release 0.3.0 did
 
-            # Metrics such as the leader's index mean nothing for other replicas.
+            # Restore the metrics only if the replicas are unchanged, because values such as the
+            # leader's index refer to the saved replicas.
             same_layout = saved.counters.get("layout") == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
                 metrics = json.loads(str(saved.counters.get(_ROUND_METRICS_KEY, "{}")))
@@ -270,7 +275,7 @@ class RuleChain:
 
     @contextmanager
     def _running_phase(self) -> Iterator[None]:
-        """Let the rules of a `with` block borrow the parameters, at no cost unless one does."""
+        """Run one phase's rules; `borrow_parameters` is entered only if a rule needs access."""
         with ExitStack() as self._phase_exit, self.guard.running_rules():
             try:
                 yield
@@ -278,7 +283,7 @@ class RuleChain:
                 self._phase_exit = None
 
     def _borrow_once(self) -> None:
-        """Look for set weights, and give the parameters to the rules until the phase ends."""
+        """Detect overwritten weights, and enter `borrow_parameters` until the phase ends."""
         phase_exit = self._phase_exit
         if phase_exit is None:  # outside a phase, or borrowed already
             return
@@ -293,7 +298,9 @@ class RuleChain:
         self.guard.before_access()
 
     def _restart_set_parameters(self, position: int, *, in_round: bool) -> None:
-        """Restart a rule from the parameters that the script has set, and from the buffers.
+        """Update a rule's copy of the weights where the script has overwritten parameters.
+
+        If any parameter was overwritten, the rule's copy of the buffers is updated too.
 
         Collective over the rule's group in a round, and otherwise over the replica.
         """
@@ -303,7 +310,8 @@ class RuleChain:
             return
         if not (isinstance(rule, PeriodicRule) and rule.keeps_weights):
             return  # it has no copy of the weights that could be outdated
-        # A rule restarts just before it uses its copy: either at every step, or in its rounds.
+        # Update the rule's copy of the weights just before the rule uses it: at every step if the
+        # rule pulls between rounds, and otherwise in its rounds.
         restarts_in_round = not rule.pulls_between_rounds
         if in_round != restarts_in_round:
             return

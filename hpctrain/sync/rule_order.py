@@ -81,7 +81,7 @@ def scopes_in_use(methods: Iterable[ExchangeConfig | RuleTable]) -> set[str]:
 
 
 def _keeps_equal_replicas_equal(rule: RuleTable) -> bool:
-    """Return True if the rule acts only in blocking rounds, alike on replicas that are equal."""
+    """Return True if the rule acts only in blocking rounds, and keeps equal replicas equal."""
     if isinstance(rule, Leader):
         return not (rule.drip or rule.asynchronous)
     return isinstance(rule, Average | FedAware | Qsparse)

@@ -32,10 +32,10 @@ ValueFormat = Literal["float32", "float16", "bfloat16"]
 
 BLOCK = 1 << 16
 _CPU_SLICE_LIMITS = 1 << 6, 1 << 19
-"""The most blocks and entries in a slice. A single block may have more entries."""
+"""Maximum (blocks, entries) per slice. A slice of one block may exceed the entry limit."""
 _GPU_SLICE_LIMITS = 1 << 9, 1 << 22
 _KEPT_ENTRIES_PER_ELEMENT = 1 / 4
-"""Up to this size relative to the shard, the messages are kept after `count_distinct`."""
+"""`count_distinct` caches the messages if they have at most this many entries per element."""
 
 
 class _SenderCounts(NamedTuple):
@@ -116,7 +116,7 @@ class _ReceivedSlice:
 
     @cached_property
     def senders(self) -> _SenderCounts:
-        """The numbers of replicas that sent the same indices."""
+        """The number of senders of each entry's index, and the number of distinct indices."""
         indices_E = self.indices()
         counters = self._entries_EW.new_zeros(self.where.stop - self.where.start)
         counters.scatter_add_(0, indices_E, counters.new_ones(len(indices_E)))
@@ -126,7 +126,7 @@ class _ReceivedSlice:
         return _SenderCounts(senders_E, n_distinct)
 
     def add(self, values_E: Tensor, shard_K: Tensor) -> None:
-        """Add the values at their indices, in replica order, so that all get the same bits."""
+        """Add the values to the shard in replica order, so that all replicas round alike."""
         target = shard_K[self.where]
         indices_by_replica = self.indices().split(self.lengths)
         values_by_replica = values_E.split(self.lengths)
@@ -140,7 +140,7 @@ class _ReceivedSlice:
 
 
 class _NumbaSlice(_ReceivedSlice):
-    """The same on a CPU, with kernels that need no vector of indices."""
+    """A `_ReceivedSlice` for CPUs, whose Numba kernels avoid building an index vector."""
 
     @cached_property
     def senders(self) -> _SenderCounts:

@@ -21,7 +21,7 @@ from hpctrain.state import Counter
 
 Unit = Literal["steps", "total_steps", "seconds"]
 
-# A key in checkpoints, which keeps its released name.
+# This checkpoint key must not change, so that earlier checkpoints still load.
 _LAST_SYNC_KEY = "last_meeting"
 
 

@@ -1,9 +1,9 @@
 """Measures how far each parameter of a model has moved, on a sample of its elements.
 
-The sample consists of strided views of the parameters. One `torch.cat` reads them, for which a GPU
-launches a kernel per 64 views of one dtype. So the parameters need not lie in one vector, which
-FSDP2's shards and bfloat16 models do not. A CPU copies view by view, so it gathers from that vector
-if there is one.
+The sample consists of strided views of the parameters, which one `torch.cat` reads. On a GPU that
+takes one kernel per 64 views of a dtype. The parameters therefore need not share a flat vector,
+which FSDP2's shards and bfloat16 models lack. On a CPU `torch.cat` copies the views one by one, so
+the sample is gathered from the flat vector if there is one.
 """
 
 from __future__ import annotations
@@ -24,8 +24,10 @@ from hpctrain.params.memory_format import is_channels_last
 from hpctrain.state import Placed, State
 
 _MAX_STRIDE = 251
-"""The largest distance between sampled elements. The two readings of a step then take 0.8 % of a
-large model, and every row of at least this length is sampled.
+"""The largest distance between sampled elements.
+
+Sampling before and after a step then reads 0.8 % of a large model, and reaches every matrix row of
+at least this length.
 """
 _MIN_ELEMENTS = 64
 """The fewest elements that are sampled of a parameter; a smaller one is read whole."""
@@ -47,11 +49,12 @@ class _Selection:
 class WeightSample:
     """Keeps a copy of S evenly spaced elements of the parameters, on their device. Local.
 
-    Only the first use of each tuple of positions waits for the device.
+    A position is an index into `parameters`. The host waits for the device only when a tuple of
+    positions is used for the first time.
 
     Args:
         parameters: The T parameters, on one device.
-        vector_P: The flat vector whose consecutive parts they are now, if there is one.
+        vector_P: The flat vector of which the parameters are consecutive views, if there is one.
     """
 
     def __init__(self, parameters: Sequence[Tensor], vector_P: Tensor | None) -> None:
@@ -68,7 +71,7 @@ class WeightSample:
         self._device = shards[0].device
         self._views = shards
         self._addresses: list[int | None] = [None] * len(shards)
-        """Where each parameter was when its view was made; None if that must be made again."""
+        """Each parameter's address when its view was created; None if the view must be rebuilt."""
         self._update_views()
         self._order = sorted(self.everything, key=lambda i: self._dtypes[i].itemsize)
         """The positions in the order of the sample, in which equal dtypes are adjacent."""
@@ -83,7 +86,8 @@ class WeightSample:
     def measure_moves(self, positions: tuple[int, ...]) -> Tensor:
         """Read these parameters again; return the (T,) distances moved, 0 for all others.
 
-        A distance is NaN if an element stays non-finite, and inf if it starts or stops being so.
+        A distance is NaN if an element stays non-finite, and inf if an element changes between
+        finite and non-finite.
         """
         selection = self._select(positions)
         values_K = self._read(selection).nan_to_num_(nan=math.inf, posinf=math.inf, neginf=math.inf)
@@ -98,7 +102,10 @@ class WeightSample:
         return self._root_of_sums(self._values_S.square(), self._select(self.everything))
 
     def state(self) -> State:
-        """Return the sample for a checkpoint. Its mean over replicas is that of the mean model."""
+        """Return the sample for a checkpoint.
+
+        Averaging the replicas' samples gives the sample of the averaged model.
+        """
         channels_last = json.dumps(sorted(self._channels_last))
         return State({"sample": Placed(self._values_S)}, {"channels_last": channels_last})
 
@@ -128,7 +135,7 @@ class WeightSample:
         return sums_T[self._places].sqrt_()
 
     def _update_views(self) -> None:
-        """Follow the parameters that have got other memory, as by `p.data = ...`."""
+        """Rebuild the views of parameters whose storage was replaced, as by `p.data = ...`."""
         addresses = shard_addresses(self._parameters)
         if addresses == self._addresses:
             return
@@ -137,12 +144,13 @@ class WeightSample:
                 continue
             shard = local_shard(self._parameters[position])
             if shard.shape != self._shapes[position]:
-                continue  # the next round refuses such a model
+                # The next synchronization round rejects a parameter whose shape has changed.
+                continue
             if position in self._channels_last:
                 shard = shard.movedim(1, -1)
             view = shard.reshape(-1)[:: self._strides[position]]
             self._views[position] = view.to(self._device)
-            # It is a copy if the script has changed the memory format or the device.
+            # The view is really a copy if the script has changed the memory format or the device.
             is_copy = view.numel() > 0 and self._views[position].data_ptr() != address
             self._addresses[position] = None if is_copy else address
 
@@ -150,8 +158,8 @@ class WeightSample:
         if positions in self._selections:
             return self._selections[positions]
         chosen = set(positions)
-        # An optimizer that grows layer by layer must not leave an index behind for each size.
-        # So the selections that are proper subsets of the new one are dropped.
+        # Evict the cached selections that are proper subsets of the new one. Otherwise an optimizer
+        # that gains parameters layer by layer would leave one index tensor per stage.
         self._selections = {k: v for k, v in self._selections.items() if not set(k) < chosen}
         in_order = [i for i in self._order if i in chosen]
         is_chosen_T = np.isin(self._order, positions)
@@ -173,13 +181,13 @@ class WeightSample:
         return torch.from_numpy(np.concatenate(ranges))
 
     def _as_index(self, indices: np.ndarray) -> slice | Tensor:
-        """Return the indices on the device, or as a slice, which costs no operation."""
+        """Return the indices as a slice if they are consecutive, else as a device tensor."""
         if len(indices) and (np.diff(indices) == 1).all():
             return slice(int(indices[0]), int(indices[-1]) + 1)
         return torch.from_numpy(indices).to(self._device)
 
 
 def _choose_stride(size: int) -> int:
-    """Return a stride without a factor of the size, so that it does not keep to a few columns."""
+    """Return a stride that is coprime to `size`, so that the sample spreads over the columns."""
     candidates = range(min(size // _MIN_ELEMENTS, _MAX_STRIDE), 1, -1)
     return next((stride for stride in candidates if math.gcd(stride, size) == 1), 1)

@@ -1,4 +1,4 @@
-"""Detects the parameters that a script sets between the steps of its optimizers.
+"""Detects the parameters that a script overwrites ("sets") between optimizer steps.
 
 Version counters miss writes through `.data`, and cannot tell loaded weights from weights that were
 swapped out and back. So the values of a sample are compared (`weight_sample.py`). It is read before
@@ -29,12 +29,12 @@ _ROUNDING_ULPS = 32
 
 
 class WeightWatcher:
-    """Remembers which parameters were set, until each rule has asked. All methods are local.
+    """Flags overwritten parameters until each sync rule has read its flags. All methods are local.
 
     Args:
         parameters: The T parameters, on one device, in the order of the flat vector.
         n_rules: R, the number of rules.
-        vector_P: That vector, if the parameters are views of one.
+        vector_P: The flat vector, if the parameters are views of one.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class WeightWatcher:
         self._sample = WeightSample(parameters, vector_P)
         self._everything = self._sample.everything
         self._rounding_T = self._estimate_rounding()
-        """How far rounding may move each parameter. It changes slowly, so only rounds renew it."""
+        """How far rounding may move each parameter; recomputed only in synchronization rounds."""
         self._update_T = torch.zeros_like(self._rounding_T)
         """How far each parameter was moved by its last step and the rounds next to that step."""
         self._rounds_T = torch.zeros_like(self._rounding_T)
@@ -54,7 +54,7 @@ class WeightWatcher:
     def check(self, positions: tuple[int, ...] | None = None) -> None:
         """Note which of these parameters (by default all) were set since they were last seen."""
         moved_T = self._sample.measure_moves(positions or self._everything)
-        # The distance of weights that stay NaN fails both comparisons.
+        # Weights that stay NaN have a NaN distance, so neither comparison below flags them.
         jump_limit_T = self._rounding_T.add(self._update_T, alpha=_JUMP_FACTOR)
         has_jumped = (moved_T > jump_limit_T).any()
         self._was_set_RT.masked_fill_((moved_T > self._rounding_T) & has_jumped, 1.0)
@@ -89,7 +89,7 @@ class WeightWatcher:
         self._rounding_T.copy_(self._estimate_rounding())
 
     def any_set(self) -> bool:
-        """Return True if a rule has yet to learn of a set parameter. It waits for the device."""
+        """Return True if any rule has unread flags. This waits for the device."""
         return bool(self._was_set_RT.any())
 
     def take_flags(self, rule: int) -> np.ndarray:
@@ -109,7 +109,7 @@ class WeightWatcher:
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the state, and start from the restored model for what the checkpoint lacks."""
+        """Restore the state. A missing sample is read from the restored model instead."""
         self._sample.load_state(state)
         self._rounding_T.copy_(self._estimate_rounding())
         self.clear_flags()

@@ -91,8 +91,8 @@ class VerificationTraces:
         indices = []
         for index, (a, b) in enumerate(zip(actual, other, strict=True)):
             measured = max((row[index] for row in errors), default=0.0)
-            # Allow for the measured rounding, and for that of this and of the whole gradient's
-            # size.
+            # The tolerance covers the measured rounding error, plus rounding in proportion to the
+            # norms of this parameter's gradient and of the whole gradient.
             scale = margin * max(l2_norm([a]), factor * l2_norm([b])) + overall
             if l2_norm([a - factor * b]) > margin * measured + margin * eps * scale:
                 indices.append(index)
@@ -161,8 +161,8 @@ def _compare_with_mean_gradient(
     weights = _rank_loss_weights(runs, steps)
     actual = step.gradient
     mean = _weighted_mean_gradient(per_rank, weights)
-    # The gradient of a summed loss grows by `ranks` with all samples, and that of a mean by 1.
-    # The square root lies between the two.
+    # On all ranks' samples, a summed loss has `ranks` times the mean gradient, and an averaged loss
+    # has the same gradient. The threshold sqrt(ranks) separates the two cases.
     grows = full is not None and l2_norm(full) > ranks**0.5 * l2_norm(mean)
     factor = _least_squares_scale(actual, mean) if runs.gradient_mismatches(actual, mean) else 1.0
     if not runs.gradient_mismatches(actual, mean, factor):
@@ -173,7 +173,8 @@ def _compare_with_mean_gradient(
         if step.loss_is_sum and (grows or full is None):
             norm = l2_norm(actual)
             return report_mismatch("sum", step, ranks=norm, alone=ranks * norm)
-        # The loss is neither a mean nor a sum over samples, so it relates them to each other.
+        # The loss is neither a mean nor a sum over samples, so it must couple the samples of a
+        # batch, as a contrastive loss does.
         if exact and runs.gradient_mismatches(exact, actual, factor=ranks):
             return report_mismatch("pairs", step, ranks=l2_norm(actual), alone=l2_norm(exact))
         if grows:
@@ -214,7 +215,8 @@ def _replayed_gradient(
         return None  # matches neither the ranks' total nor one rank's (contrastive losses)
     if not trace.n_replaced_inputs:
         return grads
-    # With replaced inputs, it is a reference only if its losses are proportional to the ranks'.
+    # A rerun with replaced inputs is a valid reference only if its losses are proportional to the
+    # ranks' losses.
     ratios = []
     for alone, *steps in zip(trace.steps, *(rank.steps for rank in ranks), strict=False):
         rank_losses = _combine_rank_losses(steps, accumulates)

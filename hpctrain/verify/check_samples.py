@@ -95,7 +95,8 @@ def _check_rank_inputs_differ(ranks: Traces, number: int) -> Finding:
     others = [step.inputs for step in ranks[0].steps if step.names == steps[0].names]
     constant = len(others) > 1 and all(other == others[0] for other in others)
     losses = [steps[rank].losses for rank in same]
-    # An input that never changes may not be the data, so then the losses must be equal too.
+    # A constant model input may not be the training data. In that case, report identical samples
+    # only if the ranks' losses are equal too.
     if same and (not constant or all(loss == losses[0] for loss in losses)):
         return report_mismatch("same samples", steps[0], ranks=same)
     rows = sum(step.n_loaded or step.n_rows for step in steps)

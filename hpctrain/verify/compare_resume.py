@@ -26,7 +26,10 @@ _DRIFT_JUMP_FACTOR = 100.0
 _LR_TOLERANCE = 1e-9
 _NOISE_MARGIN = 10
 _NOISE_UPDATES = 3
-"""Values that differ in this many last updates of a matching job are ignored from then on."""
+"""Number of final updates of a job in which harmless differences are collected.
+
+If the job's training matched, variables that differ in these updates are ignored in later jobs.
+"""
 _MAX_NAMES_SHOWN = 9
 _UNKNOWN_CAUSE = ""
 _STATEFUL_KINDS = ("object", "generator", "hook")
@@ -53,7 +56,8 @@ def _earliest_rank_error(jobs: Sequence[ResumeJobTrace]) -> tuple[str, dict[str,
     failed = [job for job in jobs if job.error]
     if not failed:
         return "", {}
-    # This time sorts after every real one, but before the inf of a rank that left no trace.
+    # The timestamp 1e300 sorts errors without a traceback after all real tracebacks, but before
+    # ranks that left no trace, whose timestamp is inf.
     without_traceback = [(1e300, "")]
     earliest = min(failed, key=lambda job: job.raised or without_traceback)
     if not earliest.raised:
@@ -199,7 +203,7 @@ class _RankResumeComparison:
         return None
 
     def _compare_final_state(self, stopped: ResumeJobTrace, job: ResumeJobTrace) -> Finding | None:
-        """Report a difference after a resume at the last loop's end, which no update can show."""
+        """Compare the final state of a job that resumed after the last loop and made no update."""
         expected = stopped.at_loop_end
         actual = job.at_loop_end
         if job.history or expected is None or actual is None:
@@ -225,7 +229,8 @@ class _RankResumeComparison:
             expected = self.baseline.history[self.n_compared]
             after_update = diff_state_snapshots(expected.state, job.history[0].state)
             paths = {d.path for d in after_update}
-            # What the loop assigns before it reads it is not lost. A loop index appears only now.
+            # Keep only values that still differ after one update; the loop overwrote the others.
+            # Loop indices do not exist at the job's start, so they are added below.
             lost = [d for d in lost if d.path in paths or d.path not in job.history[0].state]
             for diff in after_update:
                 only_in_loop = diff.path in before and diff.path not in job.at_start
@@ -243,7 +248,7 @@ class _RankResumeComparison:
         Yields (cause, description) for each difference in inputs, learning rate, loss, weights or
         saved files.
         """
-        # An input may be computed from the weights, and then it has their rounding.
+        # An input may be computed from the weights, and then inherits their rounding errors.
         limit = self._relative_tolerance + _DRIFT_JUMP_FACTOR * self.drift
         if len(actual.inputs) != len(expected.inputs):
             counts = len(actual.inputs), len(expected.inputs)
@@ -274,7 +279,8 @@ class _RankResumeComparison:
         Returns "" if the relative differences are within `limit`.
         """
         gaps = [relative_difference(a, b) for _, a, b in values] or [0.0]
-        # Adam turns the rounding of a gradient that should be 0 into whole steps of a few tensors.
+        # If rounding may differ, use the median: in a few tensors, Adam amplifies the rounding
+        # error of a zero gradient into full-sized steps.
         gap = statistics.median_low(gaps) if self.reorders_sums or self.drift else max(gaps)
         if gap <= limit:
             self.drift = max(self.drift, gap)
@@ -300,10 +306,12 @@ class _RankResumeComparison:
                 self.lost.append(diff)
                 return "state", str(diff)
             if index == 0 and leaf.is_array and diff.path in lost and leaf.kind != "data":
-                # An EMA of the weights is a result; an epoch's logging sums reset with the next.
+                # A lost array matters if it persists, like an EMA of the weights. Logging sums that
+                # reset every epoch do not matter.
                 has_weight_shape = leaf.value.exact in shapes
                 last = len(pairs) - 1
-                # So it must still differ two updates later, or else at the job's end.
+                # So a weight-shaped array must still differ two updates later, and any other array
+                # at the end of the job.
                 later = min(2, last) if has_weight_shape else last
                 uninterrupted, resumed = pairs[later]
                 diffs = diff_state_snapshots(uninterrupted.state, resumed.state, _EXACT_TOLERANCE)
@@ -340,7 +348,8 @@ class _RankResumeComparison:
         lost.sort(key=lambda d: d.baseline.owner != differing_owner)
         if others := [d for d in lost if d.baseline.owner != differing_owner]:
             text += f". Lost at the stop: {unsaved_state_report.format_unrestored_values(others)}"
-        # A tracked object that the resume has restored differs only because of what was lost.
+        # If a tracked object was restored correctly and differs only later, the cause lies in the
+        # other lost values.
         n_entries = sum(d.baseline.owner == differing_owner for d in self.lost)
         was_restored = n_entries == 1 and self.lost[-1].baseline.is_tracked
         causes = others if was_restored and others else lost

@@ -15,7 +15,7 @@ from hpctrain.verify.training_trace import StepRecord, Steps, Traces, TrainingTr
 _RANK_TOLERANCE = 1e-5
 """The relative difference up to which the ranks' values count as equal."""
 _REPLAY_TOLERANCE = 1e-3
-"""The same between the ranks and a single process."""
+"""The relative difference up to which the ranks and a single process count as equal."""
 _ROUNDING_MARGIN = 10
 _MAX_RATES_SHOWN = 4
 

@@ -27,8 +27,8 @@ LR_CHECK = "step size"
 """The id of the learning rate check, and of its general cause; `--json` output keeps it stable."""
 _MAX_LISTED = 5
 _SHARDING = "let a DistributedSampler or hpctrain.share(loader) divide the data"
-# The keys and the placeholders appear in the output of `--json`. {ranks} is what was seen on the
-# ranks, and {alone} is the reference: one process, or the run without a stop.
+# The keys and the placeholders appear in the output of `--json`. {ranks} is the value seen on the
+# ranks, and {alone} is the reference value from one process or from the run without a stop.
 DIAGNOSES = {
     "undivided": MismatchDiagnosis("samples", "forward",
         "every rank goes through all {samples} samples, instead of its own shard",

@@ -41,7 +41,10 @@ _MAX_UPDATES = 400
 """The uninterrupted run ends after this many epochs or updates at the latest."""
 _MIN_TRAINING_S = 4.0
 _MAX_TRAINING_S = 20.0
-"""Seconds of training after which it ends: once `_MIN_EPOCHS` are done, and in any case."""
+"""Time limits of the uninterrupted run.
+
+It ends after `_MIN_TRAINING_S` if `_MIN_EPOCHS` are done, and otherwise after `_MAX_TRAINING_S`.
+"""
 _MIN_EPOCHS = 3
 _MIN_UPDATES = 4
 _NOTICE_UPDATES = 2
@@ -94,7 +97,7 @@ class ResumeStepRecord:
 
 @dataclass
 class ResumeJobTrace(TrainingTrace):
-    """What one rank recorded in one launch of a script whose checkpoint resume is being tested.
+    """One rank's recording of one launch of a script whose checkpoint resume is being tested.
 
     It holds each optimizer step, and the script's variables at the start and at the stop.
     """
@@ -176,10 +179,13 @@ class ResumeJobRecorder:
         """
         _, models, objects, *_ = args
         if self._manager is not None:
-            self.end()  # a second training; the scratch run folder holds one
+            # The script starts a second training, but the scratch run folder holds only one.
+            self.end()
         self._manager = manager
         self._tracked_objects = dict(objects)
-        for number, model in enumerate(models):  # a trainer may hold them out of sight
+        # Add the models and optimizers explicitly, because a framework's trainer may keep them
+        # where the script's variables do not reach.
+        for number, model in enumerate(models):
             suffix = str(number) if number else ""
             self._tracked_objects.setdefault(f"model{suffix}", model.user_model)
             self._tracked_objects.setdefault(f"optimizer{suffix}", model.optimizer)
@@ -199,7 +205,8 @@ class ResumeJobRecorder:
             raise
         loop = self._manager.position.loops.outer_loop
         if not self._is_in_loop or loop != self._update.loop:
-            # A job that resumes here has not seen what came before, so no job records it.
+            # Discard anything recorded before this loop began. A job that resumes here could not
+            # record it, and all jobs must be comparable.
             self._is_in_loop = True
             self._update = ResumeStepRecord(loop=loop)
         if not self._loop_start_s:

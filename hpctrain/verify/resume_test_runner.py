@@ -21,7 +21,7 @@ _MAX_LOOP_ENDS = 8
 _FAST_UPDATE_S = 0.15
 _SLOW_UPDATE_S = 0.8
 _NO_STOP = 0
-"""Stands for the last job, which runs to the end."""
+"""The stop step of the last job, which runs to the end without being stopped."""
 _SEED_STRIDE = 1000
 """The distance between the seeds of successive jobs, to which each rank adds its number."""
 
@@ -45,7 +45,7 @@ def run_resume_test(
         """Launch the job `name`. The jobs of one `chain` share a run folder."""
         (folder / name).mkdir()
         training_trace.save_atomic(plan, folder / name / "plan")
-        # A later job gets other hashes, as it would on a cluster: sets have another order.
+        # Each job gets its own hash seed, as on a cluster, so the order of sets changes.
         variables = {RUN_DIR_VAR: str(folder / f"run-{chain}"), "PYTHONHASHSEED": str(plan.seed)}
         output = launch(folder / name, variables)
         files = [folder / name / f"rank-{rank}" for rank in range(ranks)]
@@ -64,7 +64,8 @@ def run_resume_test(
         folder / "saved-straight", updates_per_epoch, passes, seed=_SEED_STRIDE
     )
     baseline = run("straight", chain="straight", plan=plan)
-    if any(job.error for job in baseline) and baseline[0].shortened:  # it may need all its data
+    # The script may have failed because its epochs were shortened, so retry with full epochs.
+    if any(job.error for job in baseline) and baseline[0].shortened:
         plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
         baseline = run("whole", chain="whole", plan=plan)
     total = min(len(job.history) for job in baseline)
@@ -79,7 +80,8 @@ def run_resume_test(
             continue
         plan = replace(plan, save_dir=folder / "saved-stopped", seed=_SEED_STRIDE * (len(jobs) + 1))
         last = updates[-1] if stop == _NO_STOP else updates[stop - 1]
-        if last.ends_loop:  # the job must outlive that update, to write the loop's checkpoint
+        # If the update ends a loop, the job must run past it to write the loop's checkpoint.
+        if last.ends_loop:
             plan = replace(plan, stop_after=0, last_update=total - done + 1, last_loop=last.loop)
         else:
             stop_after = max(stop - done, 0)
@@ -97,7 +99,7 @@ def run_resume_test(
 
 
 def _find_loop_ends(updates: Sequence[ResumeStepRecord]) -> list[int]:
-    """Return the optimizer steps after which a loop runs out, or is left for the next one."""
+    """Return the optimizer steps after which a training loop finishes or the next one begins."""
     ends = []
     for number, update in enumerate(updates, start=1):
         is_left = number < len(updates) and updates[number].loop != update.loop
@@ -109,8 +111,8 @@ def _find_loop_ends(updates: Sequence[ResumeStepRecord]) -> list[int]:
 def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     """Choose the optimizer steps after which to interrupt a script, to test its resume. Local.
 
-    The first lies inside the second epoch, or in the middle of a run without one. A run of four
-    epochs or more is stopped again in its last epoch but one, for state that begins late.
+    The first stop lies in the second epoch, or in the middle of a single-epoch run. A run of four
+    or more epochs is stopped again in its second-to-last epoch, to test state that is created late.
     """
     epochs: dict[int, list[int]] = {}
     for number, update in enumerate(updates[:-1], start=1):
@@ -118,7 +120,8 @@ def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     has_second_epoch = 2 in epochs
     if not has_second_epoch:
         middle = len(updates) // 2
-        # After an odd number, "every other batch" is out of step if its count restarts.
+        # Stop after an odd number of updates, to expose code that acts on every other batch and
+        # loses its counter in the resume.
         if middle % 2 == 0:
             middle += 1
         return [min(middle, len(updates) - 1)]
@@ -126,7 +129,8 @@ def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
     late = max(epochs) - 1
     if late > 2 and late in epochs:
         chosen.append(epochs[late])
-    # After a prime number of updates, so that "every n-th batch" is out of step if it restarts.
+    # Stop a prime number of updates into the epoch, to expose code that acts on every n-th batch
+    # and loses its counter in the resume.
     stops = []
     for numbers in chosen:
         if len(numbers) > 8:

@@ -95,7 +95,8 @@ def verify_script(
             command = [*launch, *python, *_START_ARGUMENTS, module, str(where)]
             command += map(str, args)
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
-            # The user's environment wins, as for the hash seed, except for the run directory.
+            # The user's environment overrides `variables`, such as the hash seed. Only the run
+            # directory is always ours.
             overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
             return _run_and_capture_output(command, variables | overrides, folder, traces)
 
@@ -106,7 +107,8 @@ def verify_script(
 
         first_epoch_updates = max(steps - _SECOND_EPOCH_UPDATES, 1)
         output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=first_epoch_updates)
-        if _read_script_profile(folder).get("is_short"):  # a single epoch must give all updates
+        # If the script ended too early, record it again without shortening its first epoch.
+        if _read_script_profile(folder).get("is_short"):
             for subfolder in (FIRST_LAUNCH_DIR, "run", "saved"):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
             output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=steps)

@@ -6,9 +6,9 @@ CANNOT_COMPARE = "followed"
 OUTPUT_KEY = "said"
 """The key in a finding's `values` that holds the script's output or traceback."""
 
-# These lie in the scratch directory.
+# Names of folders and files in the scratch directory.
 FIRST_LAUNCH_DIR = "once"
 """Holds the ranks' traces of the script's first launch."""
 RESUMED_LAUNCH_DIR = "again"
-"""Holds their traces of a second launch, which may resume from the script's own checkpoint."""
+"""Holds the ranks' traces of a second launch, which may resume from the script's checkpoint."""
 FINDINGS_FILE = "found.json"

@@ -55,7 +55,8 @@ def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
     errors = [f"rank {rank}: {t.error}" for rank, t in enumerate(recorded) if t.error]
     if not errors and not all(t.steps for t in recorded):
         errors = ["no optimizer of torch's makes an update"]
-    # A rank that was killed or hung has usually only suffered from another rank's error.
+    # A killed or hung rank is usually a consequence of another rank's error, so prefer the other
+    # errors.
     secondary = ("ended early", "stood still")
     primary = [error for error in errors if not any(word in error for word in secondary)]
     errors = primary or errors

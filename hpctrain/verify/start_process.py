@@ -17,8 +17,9 @@ def main(module: str) -> None:
 
     from hpctrain.compat import torch_compat
 
-    # Otherwise each forked replay imports the compiler for its first optimizer. The import may
-    # query the GPU driver, which must not happen before a fork or the script's choice of GPUs.
+    # Import Dynamo once here, or each forked replay would import it for its first optimizer. CUDA
+    # builds skip this: the import may query the GPU driver, which must not happen before a fork or
+    # before the script chooses its GPUs.
     if not torch.backends.cuda.is_built():
         torch_compat.import_dynamo()
     gc.freeze()

@@ -40,7 +40,7 @@ _MAX_HASHED_ELEMENTS = 1 << 20
 _MAX_CONTAINER_ITEMS = 2000
 """Only the length and this many items of a container are recorded."""
 _MAX_DATASET_ITEMS = 16
-"""The same for a container inside a dataset."""
+"""The maximum number of recorded items of a container inside a dataset."""
 _MAX_SHOWN_ELEMENTS = 6
 _MAX_DEPTH = 8
 _LIBRARY_ATTRIBUTES = (
@@ -61,7 +61,7 @@ class ValueSummary(NamedTuple):
     text: str
     """The value as a report prints it."""
     exact: Any
-    """The part that rounding cannot change: a shape, or all of a value without floating point."""
+    """The part that must match exactly: a float tensor's shape, or a whole non-float value."""
     numbers: Any = None
     """The floating-point part as an array; for a tensor, a sample of its elements and its norm."""
 
@@ -87,7 +87,7 @@ StateSnapshot = dict[str, SnapshotEntry]
 def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
     """Return the norm of two summarized values' difference, relative to the larger norm. Local.
 
-    It is infinity if they differ in what rounding cannot change, such as a shape or an integer.
+    The result is inf if their exact parts differ, such as a shape or an integer.
     """
     if first.exact != other.exact:
         return float("inf")
@@ -244,7 +244,8 @@ class ScriptStateCollector:
         This is one step of the traversal of a script's variables; objects seen before are skipped.
         """
         if isinstance(obj, nn.Parameter) and kind != "object":
-            return  # its module or its optimizer has it
+            # A parameter is recorded through its module or its optimizer instead.
+            return
         is_generator = isinstance(obj, _RNG_TYPES)
         # An RNG is summarized below, once, however many variables refer to it.
         value = None if is_generator else summarize_value(obj)

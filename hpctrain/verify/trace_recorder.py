@@ -85,7 +85,7 @@ class ScriptRecorder:
         self._pending_batch_sizes: list[int] = []
         """The sizes of the batches that no backward pass has followed yet; some loops prefetch."""
         self._stream_workers: dict[int, tuple[Any, int]] = {}
-        """Each `IterableDataset` that several workers would read, with their number, by its id."""
+        """Maps the id of each multi-worker `IterableDataset` to (dataset, number of workers)."""
 
     # Data.
 
@@ -240,7 +240,7 @@ class ScriptRecorder:
         self._step.has_dropout |= drawn
 
     def on_backward(self, loss: Tensor) -> None:
-        """Record the loss, and what it was divided by, when the script calls `loss.backward()`."""
+        """Record the loss and its constant divisors when the script calls `loss.backward()`."""
         step = self._step
         self._current_epoch.had_backward = True
         if "clip" in step.lines and self._before_clip:

@@ -75,7 +75,7 @@ class OptimizerUpdateRecord(NamedTuple):
 
 @dataclass
 class StepRecord:
-    """What one process recorded of one optimizer step, from the model's inputs to the new weights.
+    """One process's record of one optimizer step, from the model's inputs to the new weights.
 
     Each list of tensors has one entry per parameter, compressed by a random projection.
     """
@@ -146,7 +146,7 @@ class TrainingTrace:
     raised: list[tuple[float, str]] = field(default_factory=list)
     """The time and the formatted traceback of each error that the script itself raised."""
     n_replaced_inputs: int = 0
-    """The number of model inputs that a replay had to replace, since the script made others."""
+    """Number of model inputs that a replay replaced because they differed from the recording."""
     has_batch_norm: bool = False
     """True if a model has batch normalization in training mode."""
     has_sync_batch_norm: bool = False
@@ -163,7 +163,7 @@ class TrainingTrace:
     """The first of the saved files that the script loaded."""
     passes: list[ForwardPassRecord] = field(default_factory=list)
     batch_rng_states: dict[str, list[tuple[int, State]]] = field(default_factory=dict)
-    """Maps an epoch's key to each batch's count of earlier updates and RNG state at its arrival."""
+    """Maps an epoch's key to one (number of earlier updates, RNG state) pair per batch."""
     seeds: dict[str, list[Any]] = field(default_factory=dict)
     loader_lengths: dict[str, list[int]] = field(default_factory=dict)
     """The results of `len(loader)`, by the source line that called it."""

@@ -62,7 +62,7 @@ def _patch_sampler_class(cls: type) -> None:
     """
 
     def limit(sampler: Any) -> int:
-        """Return the sampler's number of batches; 0 for no limit, as in a subclass."""
+        """Return the sampler's batch limit; 0 if it has none or is an instance of a subclass."""
         return int(vars(sampler).get(_BATCH_LIMIT_ATTRIBUTE, 0)) if type(sampler) is cls else 0
 
     def cut(indices: Iterator[Any], batches: int) -> Iterator[Any]:

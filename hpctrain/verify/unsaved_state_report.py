@@ -24,7 +24,7 @@ class UnrestoredValue(NamedTuple):
     baseline: SnapshotEntry
     resumed: SnapshotEntry
     is_constant: bool = False
-    """True if training does not change the value, so that each launch creates it differently."""
+    """True if training never changes the value, so the launches must initialize it differently."""
     is_index: bool = False
     """True for a counter that exists only inside the loop, such as that of `enumerate`."""
 
@@ -74,7 +74,8 @@ def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[Unrestore
 
     def priority(diff: UnrestoredValue) -> tuple[int, bool, bool, bool]:
         leaf = diff.baseline
-        # An object is represented by one of its scalars, and anything else by an array.
+        # To represent an owner in the report, prefer a scalar if the owner has a `state_dict()`,
+        # and an array otherwise.
         if leaf.kind == "object":
             is_secondary = leaf.is_array
         else:
