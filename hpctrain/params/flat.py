@@ -584,8 +584,8 @@ def _check_even_offset(name: str, offset: int) -> None:
     """Raise `ConfigError` if the exchange's order leaves a complex parameter at an odd offset."""
     if offset % 2:
         raise ConfigError(
-            f'the exchange places the small complex parameter "{name}" after an odd number of real '
-            "elements, where torch cannot view it. Raise exchange.dense_below above the size of "
+            f'the complex parameter "{name}" would start at an odd offset in the flat parameter '
+            "buffer, but PyTorch needs an even one. Raise exchange.dense_below above the size of "
             "every real matrix with an odd number of elements, or use the dense exchange"
         )
 

@@ -36,7 +36,7 @@ def test_an_edit_that_does_not_fit_is_refused():
     ("kind", "expected"),
     [("gpu error", [40, None, None]), ("broken gpu", [40, 31, None]), ("bug", [40, 40, 40])],
 )
-def test_a_bug_recurs_everywhere_a_broken_gpu_on_its_node_and_a_gpu_error_never(
+def test_an_injected_fault_recurs_only_where_its_cause_persists(
     kind, expected, tmp_path, monkeypatch
 ):
     settings = {"folder": str(tmp_path), "checkpoint_s": 1, "faults": [[kind, 0.4]]}

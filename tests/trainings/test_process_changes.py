@@ -107,7 +107,7 @@ def test_the_manual_lists_what_a_plain_track_changes(run_ranks, tmp_path):
     assert not {"sys.setprofile", "sys.settrace"} & {*others}
 
 
-def test_a_preemption_saves_beside_validation_workers_and_pools(run_ranks, tmp_path):
+def test_sigterm_saves_a_checkpoint_while_validation_workers_and_pools_run(run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(SETUP + PREEMPTED)
     done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", "--out", "run", "train.py", cwd=tmp_path)
     assert done.returncode == EXIT_STOPPED, done.stderr

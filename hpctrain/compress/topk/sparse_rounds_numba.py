@@ -90,7 +90,10 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
     if not (n == len(center_N) == len(params_N) and len(indices_K) == len(values_K)):
         raise ValueError("residual, center and params, or indices and values, differ in length")
     if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != (n + chunk - 1) // chunk:
-        raise ValueError("the chunks or their density do not fit the vector")
+        raise ValueError(
+            f"chunk = {chunk} and density = {density} do not fit: the chunk size must be positive, "
+            "the density in (0, 1], and unselected_sq_C must have one element per chunk"
+        )
     found_L = np.empty(min(chunk, n) + 1, np.uint32)
     bits_L = np.empty(min(chunk, n), np.int32)
     count = 0

@@ -162,6 +162,7 @@ class MetricLogger:
         if epoch != self._epoch:
             row.ends_epoch = True
         self._epoch = epoch
+        # The first step is logged at once, unless a window has already been closed after it.
         is_first = progress.step == self._first_step and progress.step > self._window_start_step
         if complete and (self._trigger.should_fire(progress.step) or is_first):
             self._start_allreduce()
@@ -322,6 +323,7 @@ class MetricLogger:
         reduced: dict[int, WeightedSums] = {index: {} for index in rows}
         for index, sums in [*enumerate(known), *new]:
             weighted = {name: (total, weight) for name, (total, weight) in sums.items() if weight}
+            # Values for a step that rank 0 has no row for go into its last row.
             _add_weighted_sums(reduced.get(index, reduced[last]), weighted)
         # Row 0 is no step of this window: it has late values of the previous one.
         names_by_step = [set(sums) for index, sums in reduced.items() if index != 0]

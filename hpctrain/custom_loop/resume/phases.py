@@ -30,9 +30,16 @@ class Place(Enum):
     BATCH = auto()
     """The next batch of a tracked loader, or an iteration before which the script can stop."""
     SAVED_LOOP = auto()
-    """The last loop that began before the checkpoint, if no finished pass follows it."""
+    """The `track.epochs` or `track.steps` loop that began last before the checkpoint.
+
+    If an earlier job also finished a `for batch in loader` after it, it is a `SKIPPED_LOOP`.
+    """
     SKIPPED_LOOP = auto()
-    """A finished loop that may be the last, unless a plain loop over a loader follows it."""
+    """A loop that the resume skips, because an earlier job finished it.
+
+    The checkpoint is restored here in case no batch follows. The replay goes on, because the
+    script may have further finished loops.
+    """
     IDLE_EPOCH = auto()
     """The end of an epoch that has trained without reading a tracked loader."""
     JOIN = auto()

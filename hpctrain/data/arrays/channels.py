@@ -54,7 +54,10 @@ class ChannelArray:
         axes = [len(variable.shape) for variable in variables]
         # `_field_axes` is the number of grid axes. An array with more axes also has a channel axis,
         # such as pressure levels.
-        self._field_axes = max(axes) - 1 if steps.channels_last else min(axes)
+        if steps.channels_last:
+            self._field_axes = max(axes) - 1  # the array with the most axes ends in its channels
+        else:
+            self._field_axes = min(axes)  # the array with the fewest axes is a plain field
         try:
             # Stacking zero rows gives the shape and the type without reading anything.
             empty = self._stack([np.empty((0, *v.shape), v.dtype) for v in variables])

@@ -240,7 +240,9 @@ def test_rounds_and_checkpoints_leave_swapped_out_weights_alone(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sets_at", [5, 6, 7])
-def test_weights_set_around_a_checkpoint_resume_exactly(tmp_path, sets_at):
+def test_a_resume_is_exact_if_weights_are_overwritten_just_before_or_after_a_checkpoint(
+    tmp_path, sets_at
+):
     def program(comm, out, steps):
         loop = Loop(comm, Average(every=4, outer=SlowMo()), lrs=(0.02, 0.01))
         loop.sync.track(out=tmp_path / out)

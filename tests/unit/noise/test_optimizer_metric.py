@@ -174,7 +174,7 @@ def test_a_rare_token_and_an_idle_layer_do_not_dominate():
     assert bias == 0.0
 
 
-def test_an_element_of_muon_counts_as_much_as_one_of_adamw():
+def test_muon_and_adamw_gradients_are_normalized_to_the_same_mean_square():
     module = nn.Sequential(nn.Linear(40, 40, bias=False), nn.Linear(40, 40, bias=False))
     table = {"kind": "adamw", "group": [{"kind": "muon", "match": ["0.weight"]}]}
     squares = mean_squares_after_noise(module, table, lambda _: module[0].weight.grad.mul_(1e-3))
