@@ -193,7 +193,7 @@ def add_and_find_above(
         )
 
     pieces = []
-    # If more than one element in 64 is found, the kernel stops and goes on with new buffers.
+    # If more than one element in 64 is found, the kernel stops and continues with new buffers.
     capacity = (stop - start) // 64 + 2 * _TILE
     tile_T = np.empty(_TILE, np.float32)
     for part_stop, summands in terms_by_stop.items():
