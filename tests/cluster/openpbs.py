@@ -166,6 +166,9 @@ class OpenPbs:
             "set server scheduler_iteration=5, scheduling=true",
             "create queue urgent queue_type=execution, priority=200, enabled=true, started=true",
             "set sched preempt_order=R",
+            # OpenPBS 23.06 does not cancel the timer of a finished requeue. By default it fires
+            # after 45 s, and fails a later qrerun of the same job that is then in progress.
+            "set server job_requeue_timeout=3600",
         ):
             self.manage("qmgr", "-c", setting)
 
