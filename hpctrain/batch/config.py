@@ -50,8 +50,8 @@ class BatchTable(KindConfig):
     schedule of steps instead. "on" always measures and never skips steps to save time, so that
     decisions based only on noise are the same in every run.
     """
-    # `metric` is left out of the repr, because a resumed run compares the repr's hash to detect
-    # changed settings.
+    # `metric` is left out of the repr, so that the repr's hash still matches checkpoints from
+    # before this key existed. A resumed run compares that hash to detect changed settings.
     metric: Literal["euclidean", "optimizer"] = Field(default="euclidean", repr=False)
     """The norm in which the gradient noise is measured. "optimizer" divides each element of the
     gradient by Adam's denominator first, and divides the gradient of a matrix that Muon updates by

@@ -42,7 +42,10 @@ class HighLoss(NamedTuple):
     loss: float
     mean: float
     is_spike: float
-    """1 for a spike; 0 for a merely high loss, which is reported only if another rank spikes."""
+    """1 for a spike; 0 for a merely high loss.
+
+    A merely high loss is reported only if another rank spikes and most ranks have a high loss.
+    """
 
 
 class LossSpikeDetector:
@@ -113,8 +116,8 @@ class LossSpikeReporter:
 
     Attributes:
         largest_rise: The maximum of all ranks' `LossSpikeDetector.largest_rise`, set by the caller.
-            A spike on a minority of the ranks must exceed `RISE_FACTOR` times this value, so that
-            false alarms do not increase with the number of ranks.
+            Unless most ranks have a high loss, a spike must exceed its rank's mean by `RISE_FACTOR`
+            times this value, so that false alarms do not increase with the number of ranks.
     """
 
     def __init__(self, topology: Topology) -> None:

@@ -122,7 +122,8 @@ class BatchJob(JobResourceOptions):
     watches_itself: bool = False
     """True if --stall was given and the script calls `track`, whose watchdog then detects stalls.
 
-    Otherwise the job script has to detect them, and it sees only output and new checkpoints.
+    It is always False with --checkpoints. For any other program with an explicit --stall, the job
+    script watches for stalls, but it sees only output and new checkpoints.
     """
 
     def __post_init__(self) -> None:

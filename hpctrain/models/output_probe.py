@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 _SAMPLES = 2
 """The probe's batch size. Batch normalization without running statistics needs two samples."""
 _SHORT_CONTEXT = 16
-"""The sequence length of the probe. A full context could take minutes on a CPU."""
+"""The sequence length that is tried first, since a full context could take minutes on a CPU."""
 _MAX_VALUES = 128
 """The maximum number of values that are recorded from each output tensor."""
 _CPU_TOLERANCE = 5e-3

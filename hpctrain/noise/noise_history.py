@@ -223,8 +223,8 @@ class NoiseHistory:
     def _follow_schedule(self, step: int, shortest: int) -> None:
         """Set the measuring interval from `scheduled_interval`, if measurements are scheduled.
 
-        The estimator can run at most every `shortest` steps, so the interval is stored as a
-        multiple of `shortest`.
+        The estimator can run at most every `shortest` steps, so the interval is stored in units of
+        `shortest` steps.
         """
         if self._scheduled:
             self._throttle.interval = max(scheduled_interval(step) // shortest, 1)

@@ -57,7 +57,7 @@ class StepGradNormMeasurement:
     """Squared norms of the mean gradient after the gradient exchange.
 
     The first element is the Euclidean norm. A second element holds the norm in the optimizer's
-    metric, if the noise is measured in that metric.
+    metric, if this step measures the noise in that metric and `form` is "groups".
     """
 
 

@@ -157,8 +157,8 @@ def trailing_mean_sq_grad_norms(square_n: FloatArray) -> tuple[FloatArray, float
     """
     width = min(_MEAN_SQUARE_STEPS, len(square_n))
     moving_means = np.convolve(square_n, np.full(width, 1.0 / width), "valid")
-    # The first `width` steps lack a full history, so each of them uses the mean of the other `width
-    # - 1`.
+    # The first `width` steps lack a full history, so each of them uses the mean of the other
+    # `width - 1` steps.
     first_sum = width * moving_means[0]
     leave_one_out_means = (first_sum - square_n[:width]) / (width - 1)
     mean_square_n = np.concatenate([leave_one_out_means, moving_means[:-1]])

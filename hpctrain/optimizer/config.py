@@ -52,7 +52,7 @@ class OptimizerTable(Table):
         return True
 
     def check_keeps_second_moments(self) -> None:
-        """Check that every rank has the second moments needed to measure gradient noise. Local.
+        """Check that every rank has all parameters' second moments, for the noise metric. Local.
 
         Raises:
             ValueError: `batch.metric = "optimizer"` cannot work with this section.

@@ -27,7 +27,7 @@ _TORCH_STATE = re.compile(
     r"step|step_size|momentum_buffer|(max_)?exp_avg(_sq)?|exp_inf|square_avg|grad_avg|acc_delta|"
     r"sum|prev|ax|variance|row_var|col_var"
 )
-"""The state keys of torch's optimizers. They hold no weight copies, so the search skips them."""
+"""The state keys of torch's optimizers, which hold no master or slow weights and are skipped."""
 _SLOW_WEIGHTS = re.compile(r"slow|lookahead|cached_param|master|\.[xyz]$", re.IGNORECASE)
 _MIN_OVERLAP = 0.25
 """The minimum similarity to the parameters for tensors to count as slow weights.

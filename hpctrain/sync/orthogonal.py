@@ -72,7 +72,10 @@ class OrthogonalOuterRule(LocalSgdRule):
         self._apply_settings(config)
 
     def _apply_settings(self, config: Average) -> None:
-        """Set up the matrix owners and state for `config.rule`. Collective over the group."""
+        """Set up the matrix owners and state. Collective over the group.
+
+        Both depend on whether the rule is "scheduled" or "fixed".
+        """
         self._config = config.for_replicas(self.members.size)
         scheduled = self._config.is_scheduled
         matrices = self._payload.hidden_matrices(scheduled=scheduled)

@@ -1,9 +1,9 @@
 """Chooses the rank that orthogonalizes each matrix. Everything is local and pure.
 
-That rank is the matrix's owner. By default it is the rank that holds the matrix's middle element,
-so the owners get about equal work, and a matrix that lies on a single rank is not sent. Several
-ranks of one replica may then happen to receive large pieces over the same link. Balancing reassigns
-some of those matrices to other replicas.
+That rank is the matrix's owner. By default it is the rank that holds the middle element of the
+matrix's largest shard. The owners thus get equal work as far as whole matrices allow, and a matrix
+that lies on a single rank is not sent. Several ranks of one replica may then happen to receive
+large pieces over the same link. Balancing reassigns some of those matrices to other replicas.
 """
 
 from __future__ import annotations

@@ -300,7 +300,9 @@ class RuleChain:
     def _restart_set_parameters(self, position: int, *, in_round: bool) -> None:
         """Update a rule's copy of the weights where the script has overwritten parameters.
 
-        If any parameter was overwritten, the rule's copy of the buffers is updated too.
+        If any parameter was overwritten, the payload's buffers and momentum count as overwritten
+        too. The rule's history of these ranges is cleared. In a round, the model's values in these
+        ranges are first replaced by their average over the replicas.
 
         Collective over the rule's group in a round, and otherwise over the replica.
         """

@@ -1,6 +1,6 @@
 """Tracks a run's node-hour budget (`train.budget`) and decays the learning rate as it runs out.
 
-All ranks decide identically, because the elapsed time is all-reduced with each step's statistics.
+All ranks decide identically, because the elapsed time is all-reduced with the stop requests.
 The decisions are written to batch_plan.jsonl, so `batch.kind = "replay"` repeats them without a
 clock.
 """

@@ -334,7 +334,8 @@ class HardwareHierarchy:
     def _merge_small_switches(self) -> tuple[int, ...]:
         """Merge adjacent switches into groups, and return each rank's group number.
 
-        Each merged group has at least `MIN_GROUP_NODES` nodes.
+        Each merged group has at least `MIN_GROUP_NODES` nodes. Nothing is merged if the job has
+        fewer than `MERGE_FROM_NODES` nodes, or if every node has its own switch.
         """
         paths = self.switches.paths
         assert paths is not None

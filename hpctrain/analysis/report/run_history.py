@@ -142,8 +142,8 @@ class RunHistory:
     def nominal_batch_sizes(self) -> np.ndarray:
         """Return the intended batch size at each logged step, ignoring partial batches. Local.
 
-        A user's own training loop does not log intended sizes, so there a smaller batch that ends
-        an epoch counts as the size before it.
+        A custom training loop without `batch=` does not log intended sizes, so there a smaller
+        batch that ends an epoch counts as the size before it.
         """
         steps = self.steps
         actual = self.steps["batch_global"]
@@ -220,7 +220,7 @@ def _series_to_arrays(series: Series) -> dict[str, Pair]:
 
 
 def _read_batch_size_log(path: Path) -> list[tuple[int, float]]:
-    with suppress(OSError):  # a custom training loop writes no batch_plan.jsonl
+    with suppress(OSError):  # a custom training loop writes this file only with `batch=`
         rows = read_jsonl(path)
         plan = [(row.get("step", 0), float_or_nan(row.get("batch_global"))) for row in rows]
         return [(at, size) for at, size in plan if isfinite(size) and isfinite(float_or_nan(at))]

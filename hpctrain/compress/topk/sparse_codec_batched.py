@@ -1,7 +1,7 @@
 """Encodes and decodes all peers' sparse messages at once, one per row of a matrix.
 
-GPUs use this codec for every built-in collective. CPUs use it only between groups of nodes
-(`exchange/topk/slice_leaders.py`).
+GPUs use this codec for every built-in collective. CPUs use it only if top-k routes its messages
+through groups of nodes (`exchange/topk/slice_leaders.py`).
 
 The wire format is that of `sparse_codec.py`. Shapes are static, so the host reads nothing back, and
 the number of operations does not depend on the number of messages. The device writes the body of a

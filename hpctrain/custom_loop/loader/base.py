@@ -193,7 +193,7 @@ class PositionTrackingLoader(ABC):
     def exclude_pass_from_iteration(self) -> None:
         """Do not skip the current pass after a resume. Local.
 
-        This applies to a loader that is zipped with another loader, or nested in its loop.
+        Among zipped or nested loaders, this applies to all but the one that was read first.
         """
         self._counts_in_iteration = False
 

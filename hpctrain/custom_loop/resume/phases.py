@@ -35,10 +35,10 @@ class Place(Enum):
     If an earlier job also finished a `for batch in loader` after it, it is a `SKIPPED_LOOP`.
     """
     SKIPPED_LOOP = auto()
-    """A loop that the resume skips, because an earlier job finished it.
+    """A loop that an earlier job finished, and that may be the last one before the checkpoint.
 
-    The checkpoint is restored here in case no batch follows. The replay goes on, because the
-    script may have further finished loops.
+    A checkpoint from a loop's end or from `join` is restored here in case no batch follows. The
+    replay goes on, because the script may have further finished loops.
     """
     IDLE_EPOCH = auto()
     """The end of an epoch that has trained without reading a tracked loader."""

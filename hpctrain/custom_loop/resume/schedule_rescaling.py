@@ -55,7 +55,7 @@ class ScheduleRescaler:
         )
         has_scheduler = any(isinstance(obj, LRScheduler) for obj in objects.values())
         self.may_be_extended = not (loaders or has_scheduler)
-        """True if a longer last loop means more training, and not a change of the world size.
+        """True if a longer last loop means more training, even if the world size could explain it.
 
         This holds if there is no loader and no scheduler, or if the user has changed the script or
         the arguments of a complete run.

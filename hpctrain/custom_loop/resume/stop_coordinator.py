@@ -99,7 +99,8 @@ class StopCoordinator:
     def announce_loop_end(self) -> None:
         """Announce this rank's loop end. Collective.
 
-        Any rank that asks for another batch then raises an error instead of hanging.
+        Any rank that asks for another batch then raises an error instead of hanging. With model
+        replicas, whose polls are not synchronous, this method does nothing.
         """
         if self._is_synchronous:
             self._poller.allreduce_if_due(self.n_polls, MaxReducedFlags(_LOOP_ENDED_CODE))

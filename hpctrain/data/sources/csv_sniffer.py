@@ -328,8 +328,8 @@ def _detect_column_sums_row(frame: Any) -> str:
         sums_D = np.isclose(last_D, np.nansum(above_ND, axis=0), rtol=1e-4, atol=0) & (last_D != 0)
         # Find the columns whose last value far exceeds all magnitudes above it; fmax ignores NaN.
         outside_D = np.abs(last_D) > 1.5 * np.fmax.reduce(np.abs(above_ND))
-    # A small integer can equal its column's sum by chance. A match therefore counts only if the
-    # value is far out of range, or is a fractional sum of several terms.
+    # A small integer can equal its column's sum by chance. At least one matching value must
+    # therefore be far out of range, or be a fractional sum of several terms.
     is_fractional_D = last_D % 1 > 0
     has_several_terms_D = (above_ND != 0).sum(0) > 1
     evident_D = sums_D & (outside_D | (is_fractional_D & has_several_terms_D))

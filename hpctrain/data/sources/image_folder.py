@@ -146,8 +146,8 @@ def channel_statistics(config: ImageFolder) -> tuple[tuple[float, ...], tuple[fl
 def make_hf_image_processor(config: ImageFolder) -> Any:
     """Return an image processor of transformers that prepares images as validation does. Local."""
     transformers = import_module("transformers")
-    # BiT's image processor only resizes and center-crops, which suits any model. Prefer its PIL
-    # variant: where that exists, `BitImageProcessor` needs torchvision.
+    # BiT's image processor resizes, center-crops and normalizes, which suits any model. Prefer its
+    # PIL variant: where that exists, `BitImageProcessor` needs torchvision.
     make = getattr(transformers, "BitImageProcessorPil", None) or transformers.BitImageProcessor
     # The processor crops whole pixels, so the crop is centered only if both margins are equal.
     margin = round(config.side * (_RESIZE_RATIO - 1) / 2)

@@ -202,7 +202,7 @@ class SupervisedAttempt:
                 self._announce_stop(reason)
                 due_s = min(now_s + self.lead_s / 2, end_s)
                 quiet_end_s = stop_times.choose_quiet_end_s(self.lead_s, now_s, end_s)
-                # Wait in case the scheduler signals the program itself.
+                # Wait in case the scheduler signals the program, which must not be signaled twice.
                 check_s = now_s + SIGNAL_SPREAD_S
             if now_s >= check_s:
                 if _may_signal(watcher, quiet_end_s - now_s, due_s - now_s):

@@ -23,7 +23,10 @@ class OwnProgress:
     """The highest checkpoint numbers by unit (such as step), and the last attempt that saved."""
     has_advanced: bool
     is_proven: bool
-    """True if a checkpoint has a higher number than any before, which proves progress."""
+    """True if a checkpoint has a higher number than any before, which proves progress.
+
+    Any other new save may come from a program that has started over.
+    """
     has_matches: bool
     """True if the pattern matches, or has matched during the attempt."""
     is_numbered: bool
@@ -50,7 +53,11 @@ def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) 
 
 
 def _has_started_over(newest: Checkpoint, record: SaveRecord) -> bool:
-    """Return True if the attempt has rewritten checkpoint numbers up to the one it resumed from."""
+    """Return True if the attempt seems to have started over instead of resuming.
+
+    That is so if its newest checkpoint, or at least two of its checkpoints, are numbered no higher
+    than the newest one at its start. Only numbers in that checkpoint's series are compared.
+    """
     start = Checkpoint(record.last_numbered, newest.pattern)
 
     def is_repeated(match: Checkpoint) -> bool:

@@ -170,7 +170,11 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
 
 
 def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> str:
-    """Name a marker or large file that a save lacks compared with earlier saves, or return ""."""
+    """Name a marker or large file that a save lacks compared with earlier saves, or return "".
+
+    Only saves with the same name apart from its numbers are compared. Outlived saves are checked
+    too.
+    """
     is_resumed = item.match.path == record.resumed
     if record.has_failed and not is_resumed:
         return ""  # allow this save, because the program has failed on another one

@@ -389,7 +389,10 @@ def _find_blamed_nodes(attempt: Attempt) -> list[str]:
 
 
 def _keep_minority(failed: set[str], nodes: Sequence[str]) -> set[str]:
-    """Return the failed nodes, or none if most have failed, since the cause then lies elsewhere."""
+    """Return the failed nodes, or none if most of several nodes have failed.
+
+    In that case, the program or the network is the likelier cause.
+    """
     return failed if len(failed) <= max(len(nodes) // 2, 1) else set()
 
 
