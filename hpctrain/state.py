@@ -181,7 +181,10 @@ class Placed:
                 "needs the argument `pieces`, and the other placements take none"
             )
         if self.placement == "pieces" and self.resize == "reset":
-            raise ValueError("pieces take resize = sum, keep or mean; got reset")
+            raise ValueError(
+                'a tensor with the placement "pieces" cannot be reset when the number of ranks '
+                "changes: it needs resize = sum, keep or mean; got reset"
+            )
         if self.placement == "per_rank" and self.resize == "keep":
             raise ValueError("a per_rank tensor needs resize = sum, mean or reset; got keep")
         if self.placement == "replica" and self.resize not in ("mean", "reset"):

@@ -81,11 +81,13 @@ class LossSpikeDetector:
         return high
 
     def _judge(self, step: int, loss: float, samples: float) -> HighLoss | None:
-        # A smaller batch than usual, such as an epoch's last one, may deviate further.
-        weight = min(samples / self._usual_samples, 1.0)
+        # A smaller batch than usual, such as an epoch's last one, may deviate further. The noise of
+        # a mean grows as 1 / sqrt(samples), and the effect of one outlier on it as 1 / samples.
+        batch_fraction = min(samples / self._usual_samples, 1.0)
         value = math.log(max(loss, _TINY_LOSS)) if self._uses_logarithm else loss
-        excess = (value - self._center) * math.sqrt(weight)
-        rise = (loss - self._mean) * weight
+        excess = (value - self._center) * math.sqrt(batch_fraction)
+        rise = (loss - self._mean) * batch_fraction
+        # A high loss needs half the deviations of a spike, and half its relative rise.
         min_high_rise = MIN_RELATIVE_RISE / 2 * abs(self._mean)
         min_spike_rise = max(RISE_FACTOR * self.largest_rise, MIN_RELATIVE_RISE * abs(self._mean))
         is_high = excess > HIGH_DEVIATIONS * self._deviation and rise > min_high_rise

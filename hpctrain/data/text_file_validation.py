@@ -28,6 +28,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     """
     if not isinstance(source, NamedColumns | Libsvm):
         return ""
+    # Reading also checks the size limits, which is all that is checked of LIBSVM files here.
     small = [not p.is_dir() and _is_small_text_file(p) for p in source.find_data_files().values()]
     if isinstance(source, Libsvm):
         return "the samples in the LIBSVM files; with --ranks 1, they are read"
@@ -47,6 +48,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
 
 
 def _is_small_text_file(path: Path) -> bool:
+    """Return True if a file ends within `PREVIEW_BYTES`; raise DataError beyond a size limit."""
     with DecompressingReader(path) as stream:
         for _ in iter_size_checked_chunks(stream):
             if stream.offset > PREVIEW_BYTES:

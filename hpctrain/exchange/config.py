@@ -413,8 +413,9 @@ class TopkSettings(Scoped):
     """
     rule: Literal["auto", "plain"] = "auto"
     """With "auto", gradients for Adam or AdamW follow hpctrain's own rule, which weighs the
-    selection as Adam does, pays overdue momentum at once, and lets the residuals decay. It needs
-    `feedback`. "plain" always selects by magnitude. A run that began without the rule stays so.
+    selection as Adam does, applies the overdue momentum of delayed gradients at once, and lets the
+    residuals decay. It needs `feedback`. "plain" always selects by magnitude. A run that began
+    without the rule also resumes without it.
     """
     feedback: bool = True
     """Keep unsent elements in a residual for later steps (error feedback). With algorithm =

@@ -80,22 +80,27 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._padded_slices: list[slice] = []
         """This rank's shard of each bucket in the residual, including the padding to full chunks.
         """
+        # A bucket has one shard per rank of a compression group. Each shard is padded, so that it
+        # splits into one slice of whole chunks per group.
         regions = []
-        size = 0
+        residual_length = 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
             chunks_per_slice = math.ceil(n / (links.group_size * links.n_groups * CHUNK))
-            part = chunks_per_slice * links.n_groups * CHUNK
-            start = min(n, links.local_rank * part)
-            stop = min(n, (links.local_rank + 1) * part)
-            packed = slice(size, size + stop - start)
-            regions.append((slice(bucket.start + start, bucket.start + stop), packed))
-            self._padded_slices.append(slice(size, size + part))
-            size += part
-        group = links.group_index, links.n_groups
-        super().__init__(formats, self._comm, regions, size, group, flat.grads_P.device)
-        self._in_flight = False
+            shard_length = chunks_per_slice * links.n_groups * CHUNK
+            start = min(n, links.local_rank * shard_length)
+            stop = min(n, (links.local_rank + 1) * shard_length)
+            in_gradient = slice(bucket.start + start, bucket.start + stop)
+            in_residual = slice(residual_length, residual_length + stop - start)
+            regions.append((in_gradient, in_residual))
+            self._padded_slices.append(slice(residual_length, residual_length + shard_length))
+            residual_length += shard_length
+        group_index_and_count = links.group_index, links.n_groups
         device = flat.grads_P.device
+        super().__init__(
+            formats, self._comm, regions, residual_length, group_index_and_count, device
+        )
+        self._in_flight = False
         levels = context.gather_group_levels(links.local_rank, links.group_index)
         hops = plan_hops(links.n_groups, links.group_index, levels)
         # Without groups of nodes there is a single hop, which is a plain all-to-all.

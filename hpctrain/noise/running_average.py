@@ -1,6 +1,6 @@
 """Average single-step gradient statistics into an estimate of B_S with a confidence interval.
 
-    B_S = 1 + sum_t w_t s2_t / m_t / sum_t w_t mu2_t / m_t     over a window of the latest steps t
+    B_S = 1 + sum_t (w_t s2_t / m_t) / sum_t (w_t mu2_t / m_t)   over a window of the latest steps t
     w_t = B_t (K_t - 1) / K_t
     m_t = mean over the 16 steps before t of s2 + mu2, the mean square of a sample's gradient
 

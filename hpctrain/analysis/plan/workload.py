@@ -122,7 +122,11 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
             if line.get("batch_global") == batch
         ]
     except MALFORMED_JSON_ERRORS as error:
-        raise DataError(f"{folder}: its files cannot be read ({error})") from None
+        raise DataError(
+            f"{folder}: env.json, the metrics or the latest checkpoint cannot be read or lacks a "
+            f"value ({type(error).__name__}: {error}); give another run folder, or a "
+            "configuration file"
+        ) from None
     if times:
         includes_waits = nodes > 1 and lines[0].get("exchange_s") is None
         waits = ", with its communication" if includes_waits else ""

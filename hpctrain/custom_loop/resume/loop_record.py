@@ -8,21 +8,22 @@ from typing import TypedDict
 class LoopRecord(TypedDict, total=False):
     """A script's loop positions and initial settings. The field names are keys in checkpoints.
 
-    An earlier release may have left out any of them.
+    Loops over `epochs` or `steps` are numbered in the order in which they start. An earlier release
+    may have left out any field.
     """
 
     numbers: str
-    """The index of each loop over `epochs` or `steps`, separated by spaces."""
+    """The current epoch or step of each loop, separated by spaces."""
     position: int
-    """The index of the only loop, in checkpoints without `numbers`."""
+    """The current epoch or step of the only loop, in checkpoints without `numbers`."""
     ends: str
     """JSON: the declared end of each loop over `steps`, by its number."""
     done: int
     """The finished iterations of all innermost loops."""
     outer: int
-    """The number of the last outermost loop."""
+    """Which outermost loop the run began last."""
     idle: int
-    """The epochs that read no tracked loader."""
+    """How many epochs read no tracked loader."""
     was_idle: bool
     """True if the last epoch read no tracked loader."""
     after_loop: bool

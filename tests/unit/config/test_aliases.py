@@ -51,7 +51,7 @@ def write(tmp_path):
     return write_file
 
 
-def test_a_file_loads_and_is_saved_as_with_the_canonical_spelling(write):
+def test_american_and_british_spellings_load_and_save_the_same_config(write):
     path, canonical = write(COMMON + AMERICAN), write(COMMON + british(AMERICAN), "b.toml")
     assert load_config(path).run == load_config(canonical).run
     assert config_to_toml(load_config(path).run) == config_to_toml(load_config(canonical).run)

@@ -315,7 +315,7 @@ def test_resuming_on_fewer_replicas_averages_the_master_weights(tmp_path):
 
 
 @pytest.mark.slow
-def test_resume_is_exact_if_a_round_precedes_the_second_optimizers_first_step(tmp_path):
+def test_resume_is_exact_if_replicas_synchronize_before_the_second_optimizer_steps_again(tmp_path):
     def train_until(comm, end, out):
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3))

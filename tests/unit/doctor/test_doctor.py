@@ -272,7 +272,7 @@ def test_low_memlock_a_long_tmpdir_and_small_shared_memory_are_reported() -> Non
     assert "--shm-size" in only(diagnose([docker]), "shared_memory").fix
 
 
-def test_unknown_facts_are_reported() -> None:
+def test_an_unreadable_system_property_is_reported() -> None:
     result = only(diagnose(pair(unknown={"cores": "OSError: gone"}, cores=None)), "unknown")
     assert result.text == "cores is unknown (rank 1): OSError: gone"
 
