@@ -271,6 +271,18 @@ class DenseReducer(Protocol):
         """Stop the all-reduce backend's threads and free its resources. Collective."""
 
 
+class BucketwiseReducer(DenseReducer, Protocol):
+    """Interface of a backend whose sums of CPU buckets can be awaited one by one."""
+
+    def bucket_handle(self, index: int) -> AsyncOpHandle:
+        """Return a handle that completes when this started bucket holds its sum. Local.
+
+        Get the handle before `wait_for_all_buckets`, which must still end the step. Another thread
+        may use the handle, also during and after that call. A backend without a thread for the
+        bucket sums it when the handle is first used, which is then collective and blocks.
+        """
+
+
 class ReduceScatterReducer(DenseReducer, Protocol):
     """Interface of a backend that reduce-scatters gradient buckets, for a sharded optimizer.
 

@@ -6,7 +6,7 @@ import json
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -90,6 +90,22 @@ def as_uint8_view(buffer: np.ndarray) -> np.ndarray:
 def join_handles(handles: Sequence[AsyncOpHandle]) -> AsyncOpHandle:
     """Return one handle that is complete when all of these are. Local."""
     return handles[0] if len(handles) == 1 else _JoinedHandles(handles)
+
+
+class DeferredCallHandle:
+    """Handle of a blocking call that is put off until the handle is tested or waited for."""
+
+    def __init__(self, call: Callable[[], None]) -> None:
+        self._call: Callable[[], None] | None = call
+
+    def test(self) -> bool:
+        self.wait()
+        return True
+
+    def wait(self) -> None:
+        if self._call is not None:
+            self._call()
+            self._call = None
 
 
 class _JoinedHandles:

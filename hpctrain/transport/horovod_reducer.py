@@ -26,6 +26,7 @@ import os
 import re
 import time
 from collections.abc import Hashable, Sequence
+from threading import Lock
 from types import ModuleType
 from typing import Any, ClassVar
 
@@ -33,7 +34,7 @@ import torch
 import torch.distributed as dist
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.communicator_base import time_communication
 from hpctrain.transport.failure_detection.io_progress_detection import exclude_threads_from_monitor
 from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_to_cached_buffer
@@ -75,12 +76,40 @@ class _HorovodState:
     """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
 
 
+class _HorovodSumHandle:
+    """Handle of one bucket's all-reduce in Horovod, which several threads may use at once."""
+
+    def __init__(
+        self, hvd: ModuleType, request: int, bucket: torch.Tensor, sent: torch.Tensor
+    ) -> None:
+        self._hvd = hvd
+        self._request = request
+        self._bucket = bucket
+        self._sent = sent
+        self._is_done = False
+        self._lock = Lock()
+
+    def test(self) -> bool:
+        with self._lock:  # Horovod forgets a request once it is synchronized
+            if not self._is_done and self._hvd.poll(self._request):
+                self._hvd.synchronize(self._request)
+                if self._sent is not self._bucket:  # the sum is in the float16 copy
+                    self._bucket.copy_(self._sent)
+                self._is_done = True
+            return self._is_done
+
+    def wait(self) -> None:
+        # synchronize() spins, and would take the core from the thread that it waits for.
+        while not self.test():
+            time.sleep(_POLL_S)
+
+
 class HorovodReducer:
     """All-reduces gradient buckets with Horovod, which it imports and initializes. Collective.
 
-    Implements `DenseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are sent
-    as bytes over MPI and Horovod is not started. MPI also serves if another exchange keeps Horovod
-    running on fewer ranks.
+    Implements `BucketwiseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are
+    sent as bytes over MPI and Horovod is not started. MPI also serves if another exchange keeps
+    Horovod running on fewer ranks.
 
     Args:
         comm: The participating ranks: a process set, or all ranks of this Horovod.
@@ -120,8 +149,7 @@ class HorovodReducer:
         self._on_gpu = device.type == "cuda"
         self._sends_float16 = wire_dtype == "float16"
         self._float16_buffers: dict[int, torch.Tensor] = {}
-        self._started: list[tuple[int, torch.Tensor, torch.Tensor]] = []
-        """Horovod's handle, the bucket and the tensor sent, for each all-reduce of this step."""
+        self._started: list[_HorovodSumHandle] = []
         self._deferred: list[tuple[int, torch.Tensor]] = []
         """The ready buckets that Horovod must not get yet, with their indices."""
 
@@ -165,7 +193,7 @@ class HorovodReducer:
         self, comm: Communicator, names: Sequence[str], wire_dtype: WireDtype, reason: str
     ) -> None:
         """Leave all buckets to an `MpiReducer`, and give the reason in `algorithm`. Collective."""
-        self._fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype)
+        self._fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype, overlap_last=True)
         self.algorithm = f"{self._fallback.algorithm} (by mpi4py: {reason})"
 
     @property
@@ -195,13 +223,13 @@ class HorovodReducer:
             sent = cast_to_cached_buffer(self._float16_buffers, index, bucket, torch.float16)
 
         hvd = self._hvd
-        handle = hvd.allreduce_async_(
+        request = hvd.allreduce_async_(
             sent,
             name=f"{self._id}.{index}:{self._order.names[index]}",
             op=hvd.Sum,  # not Horovod's default, the average: the caller scales the gradient
             process_set=self._process_set,
         )
-        self._started.append((handle, bucket, sent))
+        self._started.append(_HorovodSumHandle(hvd, request, bucket, sent))
 
         # Horovod does not report its traffic, so count what a ring would send.
         nbytes = sent.numel() * sent.element_size()
@@ -216,6 +244,12 @@ class HorovodReducer:
             index, bucket = self._deferred.pop(0)
             self._submit_bucket(index, bucket)
 
+    def bucket_handle(self, index: int) -> AsyncOpHandle:
+        """Return a handle that completes when this started CPU bucket holds its sum. Local."""
+        if self._fallback is not None:
+            return self._fallback.bucket_handle(index)
+        return self._started[index]
+
     def wait_for_all_buckets(self) -> None:
         """Block until every bucket of this step holds its sum. Collective."""
         if self._fallback is not None:
@@ -225,14 +259,9 @@ class HorovodReducer:
         with time_communication(self._comm.ledger):
             if self._deferred:
                 self._submit_deferred_buckets()
-            for index, (handle, bucket, sent) in enumerate(self._started):
+            for index, handle in enumerate(self._started):
                 self._awaited_index = index
-                # synchronize() spins, and would take the core from the thread that it waits for.
-                while not self._hvd.poll(handle):
-                    time.sleep(_POLL_S)
-                self._hvd.synchronize(handle)
-                if sent is not bucket:  # the sum is in the float16 copy
-                    bucket.copy_(sent)
+                handle.wait()
 
         self._awaited_index = -1
         self.completed = len(self._started)

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import queue
 from collections.abc import Sequence
-from threading import Condition, Thread
+from threading import Condition, Lock, Thread
 
 import torch
 
-from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator_base import DeferredCallHandle, time_communication
 from hpctrain.transport.gpu_host_staging import GpuToHostBucketCopier, HostStagedBucket
 from hpctrain.transport.half_allreduce import (
     BucketOrderChecker,
@@ -31,8 +31,8 @@ _N_WORKERS = 2
 class MpiReducer:
     """All-reduces gradient buckets over MPI in background threads, during the backward pass.
 
-    Implements `DenseReducer`; creating one is collective. Without MPI_THREAD_MULTIPLE, all buckets
-    are reduced in `wait_for_all_buckets` without overlap, which `algorithm` then states.
+    Implements `BucketwiseReducer`; creating one is collective. Without MPI_THREAD_MULTIPLE, all
+    buckets are reduced in `wait_for_all_buckets` without overlap, which `algorithm` then states.
 
     Args:
         comm: The participating ranks; the reducer works on duplicates.
@@ -40,6 +40,7 @@ class MpiReducer:
         wire_dtype: "native" (MPI_Allreduce of float32 or float64 buckets), or the half precision in
             which values are sent as bytes (see `half_allreduce.py`).
         scatter: Reduce-scatter instead of all-reduce, leaving each rank only its shard.
+        overlap_last: Give the last bucket to a thread too, so that testing its handle never blocks.
     """
 
     name = "mpi"
@@ -51,6 +52,7 @@ class MpiReducer:
         names: Sequence[str],
         wire_dtype: WireDtype = "native",
         scatter: bool = False,
+        overlap_last: bool = False,
     ) -> None:
         self.algorithm = describe_allreduce_algorithm(comm, wire_dtype)
         self._ledger = comm.ledger
@@ -61,14 +63,18 @@ class MpiReducer:
 
         self._main = _AllreduceWorker(comm, wire_dtype, scatter, self._progress)
         """The worker that runs in the calling thread."""
-        n_threads = 0
+        self._n_overlapped = 0
+        """The number of buckets, from the first, that the background threads reduce."""
         if comm.any_thread:
-            n_threads = min(_N_WORKERS, len(names) - 1)  # the last bucket needs no thread
+            self._n_overlapped = len(names) if overlap_last else len(names) - 1
+        n_threads = min(_N_WORKERS, self._n_overlapped)
         self._workers = [
             _AllreduceWorker(comm, wire_dtype, scatter, self._progress) for _ in range(n_threads)
         ]
         self._main_tasks: list[tuple[int, HostStagedBucket]] = []
         """Buckets that the calling thread reduces in `wait_for_all_buckets`."""
+        self._main_lock = Lock()
+        self._handles: list[AsyncOpHandle] = []
         for worker in self._workers:
             worker.start_thread()
         if not comm.any_thread:
@@ -85,18 +91,20 @@ class MpiReducer:
         self._order.check_next_bucket(index, bucket)
         staged = self._staging.start_copy_to_host(index, bucket)
         self._pending.append(staged)
-        is_last = index >= len(self._order.names) - 1
-        if self._workers and not is_last:
+        if index < self._n_overlapped:
             # The index picks the worker, so that all ranks use the same communicator for a bucket.
             worker = self._workers[index % len(self._workers)]
-            worker.tasks.put((index, staged))
+            self._handles.append(worker.queue_bucket(index, staged))
         else:
             self._main_tasks.append((index, staged))
+            self._handles.append(DeferredCallHandle(self._reduce_main_tasks))
+
+    def bucket_handle(self, index: int) -> AsyncOpHandle:
+        return self._handles[index]
 
     def wait_for_all_buckets(self) -> None:
         with time_communication(self._ledger):
-            for task in self._main_tasks:
-                self._main.reduce_bucket(*task)
+            self._reduce_main_tasks()
             with self._progress:
                 self._progress.wait_for(self._workers_done)
         for worker in self._workers:
@@ -106,10 +114,9 @@ class MpiReducer:
             staged.wait_for_copy_to_gpu()
 
         self._pending.clear()
-        self._main_tasks.clear()
+        self._handles.clear()
         self._order.reset_for_next_step()
         for worker in (self._main, *self._workers):
-            worker.n_done = 0
             worker.ledger.move_bytes_to(self._ledger)
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:
@@ -122,11 +129,35 @@ class MpiReducer:
             # While an exception unwinds, buckets may be in flight that will never complete.
             worker.stop_thread(wait=not self._pending)
 
+    def _reduce_main_tasks(self) -> None:
+        """Reduce the started buckets that no background thread takes. Collective."""
+        with self._main_lock:
+            while self._main_tasks:
+                self._main.reduce_bucket(*self._main_tasks.pop(0))
+
     def _workers_done(self) -> bool:
         """Return whether the worker threads have reduced all queued buckets, or one has failed."""
         done = sum(worker.n_done for worker in self._workers)
-        queued = len(self._pending) - len(self._main_tasks)
+        queued = sum(worker.n_queued for worker in self._workers)
         return done == queued or any(worker.error for worker in self._workers)
+
+
+class _QueuedBucketHandle:
+    """Handle of the bucket that a worker has queued last. It raises the worker's error."""
+
+    def __init__(self, worker: _AllreduceWorker, progress: Condition) -> None:
+        self._worker = worker
+        self._position = worker.n_queued
+        self._progress = progress
+
+    def test(self) -> bool:
+        if self._worker.error is not None:
+            raise self._worker.error
+        return self._worker.n_done >= self._position
+
+    def wait(self) -> None:
+        with self._progress:
+            self._progress.wait_for(self.test)
 
 
 class _AllreduceWorker:
@@ -147,6 +178,7 @@ class _AllreduceWorker:
         """The buckets to reduce, with their indices; None ends the thread."""
         self.current = -1
         """Index of the bucket that is being reduced, or -1."""
+        self.n_queued = 0
         self.n_done = 0
         self.error: BaseException | None = None
         self.allreduce = CpuBucketAllreduce(duplicate, wire_dtype, scatter=scatter)
@@ -165,6 +197,12 @@ class _AllreduceWorker:
             if wait:
                 self._thread.join()
             self._thread = None
+
+    def queue_bucket(self, index: int, staged: HostStagedBucket) -> AsyncOpHandle:
+        """Have the background thread all-reduce one gradient bucket. Collective."""
+        self.n_queued += 1
+        self.tasks.put((index, staged))
+        return _QueuedBucketHandle(self, self._progress)
 
     def reduce_bucket(self, index: int, staged: HostStagedBucket) -> None:
         """All-reduce one gradient bucket, through host memory, in this thread. Collective."""

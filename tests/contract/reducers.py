@@ -13,6 +13,7 @@ import torch
 
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, DenseReducer
+from hpctrain.transport.polling import poll_until
 
 Make = Callable[..., DenseReducer]
 SIZES = (1, 7, 1000, 40_001)
@@ -55,6 +56,28 @@ def sums_are_those_of_all_ranks(comm: Communicator, make: Make) -> None:
                 torch.testing.assert_close(bucket.double(), expected, rtol=0, atol=scale)
             assert_same_bits(comm, buckets)
             assert reducer.awaited_bucket_index == -1
+        reducer.close()
+
+
+def a_handle_tells_when_its_bucket_holds_the_sum(comm: Communicator, make: Make) -> None:
+    for wire_dtype in ("native", "float16", "bfloat16"):
+        reducer = make(comm, names=NAMES, wire_dtype=wire_dtype)
+        for step in range(2):
+            expected = gradients(comm.rank, step)
+            reduce_step(reducer, expected)
+            buckets = gradients(comm.rank, step)
+            for index, bucket in enumerate(buckets):
+                reducer.start_bucket_reduce(index, bucket)
+                handle = reducer.bucket_handle(index)
+                if step == 0:
+                    handle.wait()
+                else:
+                    poll_until(handle.test)
+                assert torch.equal(bucket, expected[index])
+                bucket.fill_(1.0)  # it is the caller's again
+            reducer.wait_for_all_buckets()
+            assert handle.test()
+            assert all(bool((bucket == 1.0).all()) for bucket in buckets)
         reducer.close()
 
 

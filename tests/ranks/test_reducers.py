@@ -58,6 +58,14 @@ def test_each_reducer_passes_the_contract_check(
 
 
 @pytest.mark.ranks(2, 3)
+@pytest.mark.parametrize("make", MAKES[:2])
+def test_a_handle_tells_when_its_bucket_holds_the_sum(
+    make: reducers.Make, comm: Communicator
+) -> None:
+    reducers.a_handle_tells_when_its_bucket_holds_the_sum(comm, make)
+
+
+@pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("make", [MpiReducer, make_gloo], ids=["mpi", "gloo"])
 def test_reduce_scatter_leaves_each_rank_its_shard(make: reducers.Make, comm: Communicator) -> None:
     reducers.reduce_scatter_leaves_each_rank_its_shard(comm, make)

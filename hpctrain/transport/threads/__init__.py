@@ -15,7 +15,8 @@ from typing import Any, TypeVar
 
 import torch
 
-from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
+from hpctrain.transport.communicator_base import DeferredCallHandle
 from hpctrain.transport.half_allreduce import (
     BucketOrderChecker,
     CpuBucketAllreduce,
@@ -105,17 +106,27 @@ class ThreadReducer:
         self._order = BucketOrderChecker(names)
         self._allreduce = CpuBucketAllreduce(comm, wire_dtype, scatter=scatter)
         self._started: list[torch.Tensor] = []
+        self._n_summed = 0
 
     def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
         self._order.check_next_bucket(index, bucket)
         self._started.append(bucket)
 
+    def bucket_handle(self, index: int) -> AsyncOpHandle:
+        # Summing all buckets at once keeps the caller's collectives from coming between them.
+        return DeferredCallHandle(self._sum_started_buckets)
+
     def wait_for_all_buckets(self) -> None:
-        for index, bucket in enumerate(self._started):
-            self.awaited_bucket_index = index
-            self._allreduce.sum_over_ranks(bucket)
+        self._sum_started_buckets()
         self._started.clear()
+        self._n_summed = 0
         self._order.reset_for_next_step()
+
+    def _sum_started_buckets(self) -> None:
+        for bucket in self._started[self._n_summed :]:
+            self.awaited_bucket_index = self._n_summed
+            self._allreduce.sum_over_ranks(bucket)
+            self._n_summed += 1
         self.awaited_bucket_index = -1
 
     def all_gather(self, vectors: Sequence[torch.Tensor]) -> None:

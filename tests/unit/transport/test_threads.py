@@ -54,6 +54,7 @@ REDUCER_CHECKS = [
     partial(reducers.half_precision_rounds_within_bounds, wire_dtype="bfloat16", roundings=2),
     partial(reducers.bytes_in_half_precision_are_counted, wire_dtype="bfloat16"),
     reducers.reduce_scatter_leaves_each_rank_its_shard,
+    reducers.a_handle_tells_when_its_bucket_holds_the_sum,
     reducers.native_bytes_follow_the_ring,
     reducers.buckets_out_of_order_or_of_odd_shape_are_refused,
     reducers.closing_with_buckets_in_flight_does_not_hang,
