@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
+from itertools import accumulate, chain, pairwise
 from typing import TypeVar
 
 import torch
 
+_Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 MIN_ELEMENTS_PER_THREAD = 1 << 17
@@ -18,7 +20,7 @@ MIN_ELEMENTS_PER_THREAD = 1 << 17
 
 
 def map_over_ranges(
-    function: Callable[[int, int], _Result], n_units: int, unit_elements: int
+    function: Callable[[int, int], _Result], n_units: int, unit_elements: float
 ) -> list[_Result]:
     """Call `function(start, stop)` for consecutive parts of `range(n_units)`, in threads. Local.
 
@@ -33,7 +35,7 @@ def map_over_ranges(
     Returns:
         The function's results, in the order of the parts.
     """
-    useful_threads = n_units * unit_elements // MIN_ELEMENTS_PER_THREAD
+    useful_threads = int(n_units * unit_elements) // MIN_ELEMENTS_PER_THREAD
     n_threads = min(torch.get_num_threads(), useful_threads, n_units)
     if n_threads < 2:
         return [function(0, n_units)]
@@ -42,6 +44,24 @@ def map_over_ranges(
     futures = [_thread_pool(os.getpid()).submit(function, *bounds) for bounds in others]
     first_result = function(*first)  # in this thread, while the pool works on the others
     return [first_result] + [future.result() for future in futures]
+
+
+def map_over_items(
+    function: Callable[[_Item], _Result], items: Sequence[_Item], elements: Sequence[int]
+) -> list[_Result]:
+    """Return `function(item)` for all items, computed in threads. Local.
+
+    The threads get about equal sums of `elements`, which holds the size of each item.
+    """
+    sizes = [max(size, 1) for size in elements]
+    # An item belongs to the range that contains its middle.
+    middles = [end - (size + 1) // 2 for end, size in zip(accumulate(sizes), sizes, strict=True)]
+
+    def map_range(start: int, stop: int) -> list[_Result]:
+        own = items[bisect_left(middles, start) : bisect_left(middles, stop)]
+        return [function(item) for item in own]
+
+    return list(chain.from_iterable(map_over_ranges(map_range, sum(sizes), unit_elements=1)))
 
 
 @functools.cache

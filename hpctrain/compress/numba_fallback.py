@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 
 Kernel = Literal["auto", "numpy", "numba"]
 """The requested implementation; "numpy" is the fallback, which needs no compiler."""
+ChosenKernel = Literal["numpy", "numba"]
 REMEDY = (
     "Run `pip install --upgrade numba` in the environment of every node, and leave "
     "NUMBA_DISABLE_JIT unset"
@@ -57,6 +58,7 @@ TOPK = NumbaKernelSpec(
     min_elements=1 << 18,
     cost="takes about twice as long, and four times as long by chunk",
 )
+TOPK_STEP = replace(TOPK, module="hpctrain.compress.topk.apply_numba")
 SPARSE_ROUNDS = replace(TOPK, module="hpctrain.compress.topk.sparse_rounds_numba")
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
@@ -81,7 +83,7 @@ def numba_import_error(module: str = "numba") -> str:
 
 def choose_numba_or_numpy(
     operation: NumbaKernelSpec, n: int, kernel: Kernel = "auto"
-) -> Literal["numpy", "numba"]:
+) -> ChosenKernel:
     """Choose between the numba kernel and its NumPy fallback, and compile the kernel. Local.
 
     The choice is for vectors of at most `n` elements; short ones are not worth compiling for.

@@ -15,8 +15,8 @@ class ResidualBuffers(Generic[Vector]):
 
     The residual can be rolled back to a snapshot without being copied.
 
-    Without momentum, each step writes the next residual into another buffer. Two buffers alternate;
-    a third is allocated when `roll_back_residual` has to go back more than one step.
+    Each step writes the next residual into another buffer. Two buffers alternate; a third is
+    allocated when `roll_back_residual` has to go back more than one step.
     """
 
     residual_N: Vector
@@ -24,7 +24,7 @@ class ResidualBuffers(Generic[Vector]):
     _residual_sq: Any
     """The residual's squared norm, in a form that the subclass chooses."""
     _buffers: list[Vector]
-    """The alternating residual buffers; empty with momentum or without a residual."""
+    """The alternating residual buffers; empty if there is no residual, or if it stays in place."""
     _snapshot: tuple[Vector, Any] | None = None
     """The residual and its squared norm that `roll_back_residual` restores."""
 

@@ -6,9 +6,8 @@ parameters. Sync rules, such as local SGD's periodic averaging, synchronize diff
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,6 +15,7 @@ import numpy as np
 import torch
 
 from hpctrain.compat.renamed_methods import alias_exchange_names
+from hpctrain.control.build_optimizer import build_optimizer
 from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
@@ -104,35 +104,11 @@ def build_exchange_and_optimizer(
         # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
         exchange = alias_exchange_names(run.exchange.build(context))
 
-    optimizer: Optimizer | NoOpOptimizer
-    if exchange.gives == "update":  # the exchange updates the parameters itself
-        optimizer = NoOpOptimizer()
-    else:
-        optimizer = run.optimiser.build(flat, exchange.shard)
-        if isinstance(exchange, Exchange):  # a user's class may have another base
-            exchange.enable_adam_rule(optimizer.first_moments())
-            proxy = weakref.proxy(optimizer)  # a cycle would keep a finished run's memory
-            optimizer.around_update = partial(_paying_overdue_momentum, exchange, proxy, flat)
+    optimizer = build_optimizer(run, flat, exchange)
     optimizer.distribute_work(replicas.replica_comm)
 
     replicas = replicas.with_compression_group_counts(comm, exchange.state())
     return replicas, exchange, optimizer
-
-
-def _paying_overdue_momentum(
-    exchange: Exchange, optimizer: Optimizer, flat: FlatModel, unreached: Sequence[int]
-) -> AbstractContextManager[None]:
-    """Return a context that applies top-k's correction of Adam's momentum around an update.
-
-    The context does nothing if the exchange has no `adam_rule`. `unreached` lists the parameters
-    that received no gradient.
-    """
-    if exchange.adam_rule is None:
-        return nullcontext()
-    gradients = dict(enumerate(flat.views(flat.grads_P)))
-    for position in unreached:
-        del gradients[position]
-    return exchange.adam_rule.paying_overdue_momentum(optimizer.first_moments(), gradients)
 
 
 def build_sync_rules(

@@ -80,7 +80,7 @@ class GradNormMeter:
         Args:
             batch_replica: Number of samples in the step, over the ranks of the replica.
             pieces: Also measure each micro-batch individually.
-            sketch: A sketch to add the gradient to as well.
+            sketch: A sketch that gets the rank's gradient, whose norm is then not measured.
         """
         self._batch_replica = batch_replica
         self._sketch = sketch
@@ -145,7 +145,7 @@ class GradNormMeter:
     def _gradient_in_metric(self, start: int, stop: int) -> Iterable[tuple[int, Tensor]]:
         """Return the gradient's elements [start, stop) in the metric, as (offset, block) pairs."""
         if self._metric is None:
-            return [(start, self._flat.grads_P[start:stop])]
+            return self._flat.gradient_parts(start, stop)
         return self._metric.iter_scaled_blocks(start, stop)
 
     def _record_remaining_ranges(self) -> None:
@@ -164,14 +164,14 @@ class GradNormMeter:
     def _record_bucket_norm(self, start: int, stop: int) -> None:
         """Record the squared norm of a gradient bucket that the backward pass has completed.
 
-        The bucket is also added to the gradient's random projection (sketch), if one is being
-        computed.
+        In a step with a random projection (sketch), that replaces the norm.
         """
         began = time.perf_counter()
         self._measured_ranges.append((start, stop))
         for offset, block in self._gradient_in_metric(start, stop):
-            self._bucket_sq.append(_squared_norm(block))
-            if self._sketch is not None:
+            if self._sketch is None:
+                self._bucket_sq.append(_squared_norm(block))
+            else:
                 self._sketch.add_gradient_slice(offset, block)
         self.elapsed_s += time.perf_counter() - began
 

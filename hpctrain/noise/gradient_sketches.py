@@ -79,30 +79,7 @@ class GradientRandomProjection:
         Each parameter has chunks of its own, whose signs are the same on every kind of device.
         """
         self._by_parameter = True
-        start = position * _PARAMETER_STRIDE
-        if grad_N.is_cuda:
-            self.add_gradient_slice(start, grad_N)
-            return
-        # NumPy multiplies and sums in one call, which takes a fifth of the time of the equivalent
-        # torch operations.
-        sums_M = self._begin_sums(grad_N).numpy()
-        values_N = grad_N.numpy()
-        pool = self._signs.numpy()
-        for first in range(0, len(values_N), _CHUNK):
-            values = values_N[first : first + _CHUNK]
-            sign, shift = self._random_sign_and_offset((start + first) // _CHUNK)
-            signs = pool[shift : shift + len(values)]
-            add = np.add if sign > 0 else np.subtract
-            # In rows of length m, column c holds the terms of (S g)_c. The last row may be short.
-            rest = len(values) % SKETCH_SIZE
-            full = len(values) - rest
-            if full:
-                value_rows = values[:full].reshape(-1, SKETCH_SIZE)
-                sign_rows = signs[:full].reshape(-1, SKETCH_SIZE)
-                column_sums_M = np.einsum("ij,ij->j", value_rows, sign_rows)
-                add(sums_M, column_sums_M, out=sums_M)
-            if rest:
-                add(sums_M[:rest], values[full:] * signs[full:], out=sums_M[:rest])
+        self.add_gradient_slice(position * _PARAMETER_STRIDE, grad_N)
 
     def add_gradient_slice(self, start: int, part_N: Tensor) -> None:
         """Add the gradient's elements [start, start + N) to its random projection."""
@@ -118,7 +95,9 @@ class GradientRandomProjection:
         # The chunks in [first_chunk, stop_chunk) lie wholly within the slice.
         first_chunk = _count_chunks(start)
         stop_chunk = stop // _CHUNK
-        if part_N.is_cuda and first_chunk < stop_chunk:
+        if not part_N.is_cuda:
+            self._project_on_cpu(start, part_N.detach().numpy())
+        elif first_chunk < stop_chunk:
             # Launching a kernel is costly, so a GPU projects whole chunks together.
             head_stop = first_chunk * _CHUNK - start
             tail_start = stop_chunk * _CHUNK - start
@@ -142,8 +121,33 @@ class GradientRandomProjection:
                 self._signs = _upload(torch.cat([self._signs, -self._signs]), part_N.device)
         return self.sums_M
 
+    def _project_on_cpu(self, start: int, values_N: np.ndarray) -> None:
+        """Add a gradient slice to the random projection, reading it once."""
+        assert self.sums_M is not None
+        sums_M = self.sums_M.numpy()
+        pool = self._signs.numpy()
+        done = 0
+        while done < len(values_N):
+            chunk, offset = divmod(start + done, _CHUNK)
+            # In rows of length m, column c holds the terms of (S g)_c. Take the chunk's whole rows
+            # at once, and a partial row at either end of the slice by itself.
+            column = offset % SKETCH_SIZE
+            available = min(_CHUNK - offset, len(values_N) - done)
+            width = min(SKETCH_SIZE - column, available)
+            length = available - available % width if width == SKETCH_SIZE else width
+
+            sign, shift = self._random_sign_and_offset(chunk)
+            sign_rows = pool[shift + offset :][:length].reshape(-1, width)
+            value_rows = values_N[done : done + length].reshape(-1, width)
+            sums = sums_M[column : column + width]
+            add = np.add if sign > 0 else np.subtract
+            # NumPy multiplies and sums in one call, in a fifth of the time that torch takes.
+            with np.errstate(all="ignore"):  # the exchange reports inf and NaN
+                add(sums, np.einsum("ij,ij->j", value_rows, sign_rows), out=sums)
+            done += length
+
     def _project_chunk_by_chunk(self, start: int, part_N: Tensor) -> None:
-        """Add a gradient slice to the random projection, one fixed-size chunk at a time.
+        """Add a gradient slice to the random projection on a GPU, one fixed-size chunk at a time.
 
         Partial chunks are zero-padded.
         """

@@ -118,7 +118,7 @@ class OptimizerMetric:
         flat = self._flat
         for first in range(start, stop, _BLOCK_SIZE):
             last = min(first + _BLOCK_SIZE, stop)
-            block_N = flat.grads_P[first:last].clone()
+            block_N = torch.cat([part_N for _, part_N in flat.gradient_parts(first, last)])
             first_parameter = bisect_right(self._starts, first) - 1
             for position in range(first_parameter, len(flat.slices)):
                 where = flat.slices[position]

@@ -168,6 +168,9 @@ class Optimizer(ABC):
         self._apply_update(lr, batch)
         for part, values in zip(parts, before, strict=True):
             part.copy_(values)
+        self._count_missed_update(unreached, batch)
+
+    def _count_missed_update(self, unreached: Sequence[int], batch: int | None) -> None:
         if unreached:
             updates_and_samples = np.array([[1], [batch or 0]])
             self._missed[:, list(unreached)] += updates_and_samples

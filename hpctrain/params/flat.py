@@ -41,6 +41,7 @@ from torch.utils.hooks import RemovableHandle
 from hpctrain.compat import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
+from hpctrain.params.autograd_gradients import AutogradGradients
 from hpctrain.params.memory_format import is_channels_last, view_flat_as_weight
 from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks
 from hpctrain.state import CHANNELS_LAST, ORDER, Counter, State, strip_wrapper_prefixes
@@ -75,7 +76,10 @@ class FlatModel:
             later. Buckets start in this order, so it must be equal on all ranks.
         on_ready: Optional callback, called with [start, stop) when that part of the gradient is
             complete and before an exchange that overlaps with the backward pass may change it.
+        autograd_gradients: If set, the large gradients are not accumulated in the flat vector.
     """
+
+    autograd_gradients: AutogradGradients | None = None
 
     def __init__(
         self,
@@ -339,18 +343,18 @@ class FlatModel:
         comm.broadcast(flags, root)
         self._set_channels_last_format(flags.astype(bool).tolist())
 
-    def place_gradients(self, memory_P: Tensor) -> None:
+    def place_gradients(self, memory_P: Tensor, *, is_zero: bool = False) -> None:
         """Move the model's gradient storage into a given buffer, such as shared memory. Local.
 
         `memory_P` (P,) is zeroed and becomes the flat gradient vector, of which every `.grad` is a
-        view.
+        view. With `is_zero`, it is not touched, so the pages that stay unused take no memory.
         """
         if (memory_P.shape, memory_P.dtype) != (self.grads_P.shape, self.grads_P.dtype):
             raise ValueError(
                 f"the gradient buffer must be {tuple(self.grads_P.shape)} {self.grads_P.dtype}, "
                 f"but is {tuple(memory_P.shape)} {memory_P.dtype}"
             )
-        self.grads_P = memory_P.zero_()
+        self.grads_P = memory_P if is_zero else memory_P.zero_()
         self._make_gradient_views()
         self.attach_gradients()
 
@@ -411,6 +415,25 @@ class FlatModel:
         for vector in self.gradient_vectors:
             vector.zero_()
 
+    def begin_accumulation(self) -> None:
+        """Clear the gradients before a step's first backward pass. Local."""
+        if self.autograd_gradients:
+            self.autograd_gradients.clear(self.grads_P)
+        else:
+            self.zero_grad()
+
+    def end_accumulation(self) -> None:
+        """Give a zero gradient to each parameter that no backward pass has reached. Local."""
+        if self.autograd_gradients:
+            for parameter in self.autograd_gradients.parameters:
+                self.collect_gradient(parameter)
+
+    def gradient_parts(self, start: int, stop: int) -> list[tuple[int, Tensor]]:
+        """Return the gradient's elements [start, stop) as (offset, (N,) view) pairs. Local."""
+        if self.autograd_gradients:
+            return self.autograd_gradients.find_parts(self.grads_P, start, stop)
+        return [(start, self.grads_P[start:stop])]
+
     def grad_norm(self) -> float:
         """Return the Euclidean norm of the flat gradient vector. Local."""
         return float(vector_ops.norm(self.grads_P))
@@ -451,7 +474,9 @@ class FlatModel:
         parameter.grad = view
 
     def collect_gradient(self, parameter: nn.Parameter) -> None:
-        """Make the flat gradient vector hold a parameter's `.grad`, for an exchange. Local."""
+        """Copy a parameter's `.grad` to the flat vector, if the exchange needs it there. Local."""
+        if self.autograd_gradients and self.autograd_gradients.is_read_in_place(parameter):
+            return
         if not self.owns_gradient(parameter):
             self.adopt_gradient(parameter)
         if parameter in self._float32_grads:

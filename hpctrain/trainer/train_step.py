@@ -88,7 +88,7 @@ class StepRunner(ABC):
         Local, except that the last backward pass starts the gradient exchange.
         """
         ctx = self._ctx
-        ctx.flat.zero_grad()
+        ctx.flat.begin_accumulation()
         ctx.exchange.shift_parameters()
         ctx.regularizers.perturb_parameters(
             ctx.clock.local_step, partial(accumulate_gradients, ctx, batch)
@@ -106,6 +106,7 @@ class StepRunner(ABC):
             if position == len(micro_batches):  # earlier micro-batches only accumulate
                 ctx.exchange.arm(lr)
             losses.append(_backward_micro_batch(ctx, inputs, targets, batch))
+        ctx.flat.end_accumulation()
         if losses:
             loss_sums = torch.stack(losses).sum(0)
         else:

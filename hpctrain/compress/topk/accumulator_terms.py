@@ -1,14 +1,17 @@
 """Describes the sum of residual and gradient that top-k computes while it selects.
 
-The gradient may be "borrowed": read in place from DDP's buckets instead of being copied.
+The gradient may be "borrowed": read where autograd or DDP has left it, instead of being copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
+import torch
+
+from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
 
 
 @dataclass(frozen=True)
@@ -33,33 +36,65 @@ class BorrowedGradient:
                 offset %= stride
             slices.append(part_N[offset : max(stop - start, 0) : stride])
         values_K: np.ndarray = np.concatenate(slices)
-        values_K *= np.float32(self.scale)
+        if self.scale != 1.0:
+            values_K *= np.float32(self.scale)
         return values_K
-
-    def overwrite(self, summands: Iterable[tuple[np.ndarray, np.ndarray]]) -> None:
-        """Replace the parts by a sum of sparse vectors, given as their indices and values."""
-        # `concatenate` needs at least one array.
-        all_indices: list[np.ndarray] = [np.empty(0, np.int64)]
-        all_values: list[np.ndarray] = [np.empty(0, np.float32)]
-        for indices, values in summands:
-            all_indices.append(indices)
-            all_values.append(values)
-        indices_K = np.concatenate(all_indices)
-        # The stable sort keeps the summands' order, so that all ranks round alike.
-        order_K = np.argsort(indices_K, kind="stable")
-        indices_K = indices_K.take(order_K)
-        values_K = np.concatenate(all_values).take(order_K)
-        for start, part_N in self.parts.items():
-            first, stop = np.searchsorted(indices_K, (start, start + len(part_N)))
-            part_N.fill(0.0)
-            np.add.at(part_N, indices_K[first:stop] - start, values_K[first:stop])
 
 
 @dataclass(frozen=True)
-class ScaledSum:
-    """The terms of `torch.add(decay * base_N, step_N, alpha=factor)`: contiguous, and float32."""
+class AccumulatorTerms:
+    """The inputs of one step's accumulator, whose formulas are in `error_feedback.py`. Local.
 
-    base_N: np.ndarray
-    step_N: np.ndarray | BorrowedGradient
-    factor: float
-    decay: float = 1.0
+    All vectors are contiguous and float32. Those that the step does not use are empty.
+    """
+
+    gradient: BorrowedGradient
+    peer_grads: Sequence[np.ndarray]
+    params_N: np.ndarray
+    velocity_N: np.ndarray
+    next_velocity_N: np.ndarray
+    """Receives the new velocity. The old one stays intact, as the step may still be discarded."""
+    residual_N: np.ndarray
+    clip: float
+    weight_decay: float
+    momentum: float
+    nesterov: bool
+    lr: float
+    decay: float
+    second_moment: AdamSecondMoment | None
+
+    def compute(self, region: slice, out: np.ndarray | None = None) -> np.ndarray:
+        """Return a slice of the accumulator, rounded as `select_numba.py` rounds it.
+
+        With `out`, which receives the result, the new moments are stored too. Without it, the call
+        has no side effects.
+        """
+        with np.errstate(all="ignore"):  # the selection reports inf and NaN
+            direction = self._compute_direction(region, dry_run=out is None)
+            acc: np.ndarray = np.multiply(direction, np.float32(self.lr), out=out)
+            if len(self.residual_N):  # Algorithm 1 of Alistarh et al.: acc <- residual + lr * d
+                residual = self.residual_N[region]
+                acc += residual if self.decay == 1.0 else np.float32(self.decay) * residual
+        return acc
+
+    def _compute_direction(self, region: slice, *, dry_run: bool) -> np.ndarray:
+        grad = self.gradient.read(region)
+        for peer_grad in self.peer_grads:
+            grad += peer_grad[region]
+        if self.clip != 1.0:
+            grad *= np.float32(self.clip)
+        if len(self.params_N):
+            grad += np.float32(self.weight_decay) * self.params_N[region]
+
+        direction = grad
+        if len(self.velocity_N):  # the momentum correction of Lin et al.
+            momentum = np.float32(self.momentum)
+            out = None if dry_run else self.next_velocity_N[region]
+            velocity = np.multiply(self.velocity_N[region], momentum, out=out)
+            velocity += grad
+            direction = grad + momentum * velocity if self.nesterov else velocity
+        if self.second_moment:
+            direction = self.second_moment.adam_direction(
+                torch.from_numpy(direction), torch.from_numpy(grad), region, dry_run=dry_run
+            ).numpy()
+        return direction

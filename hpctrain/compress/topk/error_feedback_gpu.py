@@ -17,17 +17,17 @@ from torch import Tensor
 
 from hpctrain.compress.residual_buffers import ResidualBuffers
 from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
+from hpctrain.compress.topk.error_feedback import PreTopkUpdateRule
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import SparseEntries, TopkSelector
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_row
-from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
 _Handles = Sequence[AsyncOpHandle]
 
 
-class GpuErrorFeedback(ResidualBuffers[Tensor]):
+class GpuErrorFeedback(ResidualBuffers[Tensor], AnyErrorFeedback):
     """Error feedback for top-k on a GPU: unsent gradient elements are kept for later steps.
 
     It holds the residual (the values not yet sent) and the momentum of one gradient shard. Local.
@@ -44,10 +44,6 @@ class GpuErrorFeedback(ResidualBuffers[Tensor]):
         second_moment: AdamW's second moment, or None.
         has_residual: False if all elements are sent at every step.
     """
-
-    weights: SelectionWeights | None = None
-    decay = 1.0
-    """`weights` scales the magnitudes that top-k ranks, and `decay` multiplies the residual."""
 
     def __init__(
         self,
@@ -337,7 +333,3 @@ def _squared_norm(vector: Tensor) -> Tensor:
     """Return the squared Euclidean norm as a scalar tensor on the vector's device."""
     norm: Tensor = torch.linalg.vector_norm(vector)
     return norm.square()
-
-
-AnyErrorFeedback = ErrorFeedback | GpuErrorFeedback
-"""Error feedback for a gradient on either the CPU or a GPU."""

@@ -1,7 +1,7 @@
 """Exact top-k selection by magnitude on the CPU, at about the speed of memory.
 
     t <- a threshold that about k (1 + margin) elements exceed, estimated from a strided sample
-    in one pass over cache-sized blocks: prepare the block, and collect the elements above t
+    in one pass over cache-sized blocks: compute the block, and collect the elements above t
     trim the collected elements to exactly k
 
 Every call takes a new sample at another offset, so the threshold cannot drift and needs no state.
@@ -25,15 +25,15 @@ from dataclasses import dataclass
 from itertools import chain
 
 import numpy as np
-import torch
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
-from hpctrain.compress.topk.accumulator_terms import ScaledSum
+from hpctrain.compress.topk.accumulator_terms import AccumulatorTerms
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 BLOCK_ELEMENTS = 1 << 17
 """Elements per block: 512 KiB of float32, which stay in the cache between two operations."""
+_FLOAT32_MAX = float(np.finfo(np.float32).max)
 _SAMPLE_OFFSET_STEP = 7919
 """A prime by which the sample's offset moves from one selection to the next."""
 
@@ -65,17 +65,6 @@ NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), fini
 """The empty selection."""
 
 
-@functools.cache
-def _torch_add_rounds_once() -> bool:
-    """Return True if `torch.add` with `alpha` is a fused multiply-add, as with AVX2 or AVX-512."""
-    factor = 1.0 + 2.0**-12  # its square needs 25 bits
-    n = 127  # an odd length runs both the SIMD loop and its scalar tail
-    step_N = torch.full((n,), factor, dtype=torch.float32, device="cpu")
-    # Two rounded squares would cancel. Only a fused operation leaves the rounding error.
-    error_N = torch.add(-step_N * step_N, step_N, alpha=factor)
-    return bool(error_N.all())
-
-
 class TopkSelector:
     """Selects the k elements of largest magnitude on the CPU, reusing its buffers. Local.
 
@@ -93,7 +82,7 @@ class TopkSelector:
             )
         self._block = block
         self.kernel = choose_numba_or_numpy(TOPK, n, kernel)
-        self._numpy_scan = NumpyThresholdScan(block)  # `find_nonzero` may get more than n elements
+        self._numpy_scan = NumpyThresholdScan(block)
         self._calls = 0
 
     @np.errstate(over="ignore")
@@ -102,21 +91,15 @@ class TopkSelector:
         x_N: np.ndarray,
         k: int,
         *,
-        sample: Callable[[slice], np.ndarray] | None = None,
-        prepare: Callable[[int, int], None] | None = None,
-        terms: ScaledSum | None = None,
+        terms: AccumulatorTerms | None = None,
         weights: SelectionWeights | None = None,
     ) -> SparseEntries:
         """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
 
         Args:
-            x_N: float32, contiguous; filled in by `prepare` if that is given.
+            x_N: float32, contiguous.
             k: Number of elements to select, at least 0.
-            sample: Returns a slice of `x_N` as it will be after `prepare`, without side effects.
-                By default `x_N` itself is sampled.
-            prepare: Called once for each block [start, stop), in order, before it is read.
-            terms: The sum that `prepare` computes, if it does nothing else. The numba kernel then
-                replaces `prepare`, on processors where both give the same bits.
+            terms: If given, `x_N` is computed from them in the pass that searches it.
             weights: Factors on the magnitudes. The returned values are not multiplied by them.
         """
         n = len(x_N)
@@ -124,10 +107,10 @@ class TopkSelector:
         region = self._next_sample_region(n, stride)
         if k >= n:  # an empty sample gives the threshold 0, which every non-zero exceeds
             magnitudes = np.empty(0, np.float32)
-        elif sample is None:
+        elif terms is None:
             magnitudes = np.abs(x_N[region])
         else:
-            magnitudes = np.abs(sample(region))
+            magnitudes = np.abs(terms.compute(region))
         if weights and len(magnitudes):
             magnitudes *= weights.take(np.arange(*region.indices(n)))
 
@@ -138,18 +121,17 @@ class TopkSelector:
         hits = expected_hits + margin
         threshold = _estimate_topk_threshold(magnitudes, hits)
 
-        candidates = self._find_above_threshold(x_N, threshold, weights, prepare, terms)
+        candidates = self._find_above_threshold(x_N, threshold, weights, terms)
         while len(candidates.indices_K) < k and threshold > 0.0:
-            # The threshold was too high. `x_N` is complete by now, and must not be prepared again.
+            # The threshold was too high. `x_N` is complete by now, and must not be computed again.
             hits *= 2.0
             threshold = _estimate_topk_threshold(magnitudes, hits)
             candidates = self._find_above_threshold(x_N, threshold, weights)
         return trim_to_topk(candidates, k) if candidates.finite else candidates
 
-    def find_nonzero(self, x_N: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Return the ascending (K,) int64 indices and the values of all non-zeros. Local."""
-        entries = self._find_above_threshold(x_N, 0.0)
-        return entries.indices_K.astype(np.int64), entries.values_K
+    def accumulate(self, x_N: np.ndarray, terms: AccumulatorTerms) -> bool:
+        """Compute `x_N` from its terms, and return True if it has no inf or NaN. Local."""
+        return self._find_above_threshold(x_N, _FLOAT32_MAX, terms=terms).finite
 
     def _next_sample_region(self, n: int, stride: int) -> slice:
         """Return a strided slice of a vector of length n, whose offset moves with every call."""
@@ -163,38 +145,33 @@ class TopkSelector:
         x_N: np.ndarray,
         threshold: float,
         weights: SelectionWeights | None = None,
-        prepare: Callable[[int, int], None] | None = None,
-        terms: ScaledSum | None = None,
+        terms: AccumulatorTerms | None = None,
     ) -> SparseEntries:
         """Return the elements whose weighted magnitude exceeds `threshold`, and any inf or NaN."""
         n = len(x_N)
         if not n:
             return NO_ENTRIES
-        # `prepare` and `terms` are two ways to compute `x_N`, and only one may be used. The numba
-        # kernel adds the terms as it scans, which is allowed only if it rounds as torch does.
-        if terms and self.kernel == "numba" and _torch_add_rounds_once():
-            prepare = None
-        else:
-            terms = None
+        # The numba kernel computes all terms as it scans, except for AdamW's second moment.
+        is_fused = self.kernel == "numba" and not (terms and terms.second_moment)
         scan: Callable[[int, int], list[tuple[np.ndarray, np.ndarray, np.ndarray]]]
         if self.kernel == "numba":
             from hpctrain.compress.topk.select_numba import add_and_find_above
 
-            scan = functools.partial(add_and_find_above, x_N, terms, weights, threshold)
+            fused_terms = terms if is_fused else None
+            scan = functools.partial(add_and_find_above, x_N, fused_terms, weights, threshold)
         else:
             weights_N = weights.to_tensor().numpy() if weights else None
             scan = functools.partial(self._scan_with_numpy, x_N, weights_N, threshold)
 
-        if self.kernel == "numba" and prepare is None:
-            # No block has to be prepared in order, so threads can share the vector.
+        if is_fused:
             pieces_by_thread = map_over_ranges(scan, n_units=n, unit_elements=1)
             pieces = list(chain.from_iterable(pieces_by_thread))
         else:
             pieces = []
             for start in range(0, n, self._block):
                 stop = min(start + self._block, n)
-                if prepare:
-                    prepare(start, stop)
+                if terms:
+                    terms.compute(slice(start, stop), out=x_N[start:stop])
                 pieces += scan(start, stop)
 
         indices, values, scores = zip(*pieces, strict=True)

@@ -16,9 +16,9 @@ from numba import float32, int32, int64, types, uint32, uint64
 from numba.extending import intrinsic
 
 from hpctrain.compress.kernel_cache import inlined, kernel
-from hpctrain.compress.topk.accumulator_terms import BorrowedGradient, ScaledSum
 
 if TYPE_CHECKING:
+    from hpctrain.compress.topk.accumulator_terms import AccumulatorTerms
     from hpctrain.compress.topk.selection_weights import SelectionWeights
 
 MAGNITUDE_BITS = 0x7FFFFFFF
@@ -33,9 +33,13 @@ _intrinsic: Any = intrinsic
 
 
 @_intrinsic
-def _fma(_context, a, b, c):  # type: ignore[no-untyped-def]
-    """Return a * b + c in float32, rounded once."""
-    return float32(float32, float32, float32), lambda _, builder, __, args: builder.fma(*args)
+def _floats_at(_context, address):  # type: ignore[no-untyped-def]
+    """Turn an address into a pointer, by which a kernel can take any number of float32 arrays."""
+
+    def generate(context, builder, signature, args):  # type: ignore[no-untyped-def]
+        return builder.inttoptr(args[0], context.get_value_type(signature.return_type))
+
+    return types.CPointer(float32)(int64), generate
 
 
 @_intrinsic
@@ -95,12 +99,13 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
     return int64(end)
 
 
-_TERMS = types.Tuple((FLOATS, FLOATS, int64, types.UniTuple(float32, 3)))
+_TERMS = types.Tuple((FLOATS, int64, int64[::1], types.UniTuple(FLOATS, 4), FLOATS))
 _WEIGHTS = types.Tuple((FLOATS, int64[:, ::1], int64, int64, int64))
 _FOUND = types.Tuple((INDICES, FLOATS, FLOATS))
 # The kernel has one signature, so empty arrays stand for absent terms and weights.
-_NO_TERMS = (np.empty(0, np.float32), np.empty(0, np.float32), 0, (np.float32(0.0),) * 3)
-_NO_WEIGHTS = (np.empty(0, np.float32), np.empty((4, 0), np.int64), 0, 1, 1)
+_NO_FLOATS = np.empty(0, np.float32)
+_NO_TERMS = (_NO_FLOATS, 0, np.empty(0, np.int64), (_NO_FLOATS,) * 4, np.zeros(7, np.float32))
+_NO_WEIGHTS = (_NO_FLOATS, np.empty((4, 0), np.int64), 0, 1, 1)
 
 
 @kernel(types.UniTuple(int64, 2)(FLOATS, _TERMS, _WEIGHTS, float32, int64, int64, FLOATS, _FOUND))
@@ -109,7 +114,9 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
 
     Returns the number of entries written, and the index of the first element not yet processed.
     """
-    base_N, part_N, part_start, (scale, factor, decay) = terms
+    part_N, part_start, peer_addresses, vectors, numbers = terms
+    params_N, velocity_N, next_velocity_N, residual_N = vectors
+    scale, clip, weight_decay, momentum, nesterov, lr, decay = numbers
     factors_F, matrices_4M, offset, block, stride = weights
     indices, values, scores = found
     limit = magnitude_bits(threshold)
@@ -136,9 +143,25 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
             length = min(length, block - start % block)
 
         first = uint64(start)
-        if len(base_N):
-            for i in range(first, first + uint64(length)):
-                x_N[i] = _fma(part_N[i - uint64(part_start)] * scale, factor, base_N[i] * decay)
+        if len(part_N):  # `AccumulatorTerms.compute`, with the direction in `tile_T`
+            for i in range(uint64(length)):
+                tile_T[i] = part_N[uint64(start - part_start) + i] * scale
+            for peer in range(len(peer_addresses)):
+                peer_grad_N = _floats_at(peer_addresses[peer])
+                for i in range(uint64(length)):
+                    tile_T[i] += peer_grad_N[first + i]
+            for i in range(uint64(length)):
+                direction = tile_T[i] * clip
+                if len(params_N):
+                    direction += weight_decay * params_N[first + i]
+                if len(velocity_N):
+                    velocity = velocity_N[first + i] * momentum + direction
+                    next_velocity_N[first + i] = velocity
+                    direction = direction + momentum * velocity if nesterov else velocity
+                acc = direction * lr
+                if len(residual_N):
+                    acc += decay * residual_N[first + i]
+                x_N[first + i] = acc
         if len(factors_F):
             row_factor = factors_F[row]
             for i in range(uint64(length)):
@@ -158,7 +181,7 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
 
 def add_and_find_above(
     x_N: np.ndarray,
-    terms: ScaledSum | None,
+    terms: AccumulatorTerms | None,
     weights: SelectionWeights | None,
     threshold: float,
     start: int,
@@ -173,7 +196,8 @@ def add_and_find_above(
     lengths = {len(x_N)}
     terms_by_stop: dict[int, tuple[object, ...]] = {len(x_N): _NO_TERMS}
     if terms:
-        lengths |= {len(terms.base_N), len(terms.step_N)}
+        lengths |= {len(terms.gradient), *map(len, terms.peer_grads)}
+        lengths |= {len(vector_N) for vector_N in _list_vectors(terms) if len(vector_N)}
         terms_by_stop = _split_terms(terms)
     factors: tuple[object, ...] = _NO_WEIGHTS
     if weights:
@@ -193,11 +217,11 @@ def add_and_find_above(
         )
 
     pieces = []
-    # If more than one element in 64 is found, the kernel stops and continues with new buffers.
-    capacity = (stop - start) // 64 + 2 * _TILE
     tile_T = np.empty(_TILE, np.float32)
     for part_stop, summands in terms_by_stop.items():
         end = min(part_stop, stop)
+        # If more than one element in 64 is found, the kernel stops and continues with new buffers.
+        capacity = (end - start) // 64 + 2 * _TILE
         while start < end:
             indices = np.empty(capacity, np.uint32)
             values, scores = np.empty((2, capacity), np.float32)
@@ -209,13 +233,18 @@ def add_and_find_above(
     return pieces
 
 
-def _split_terms(terms: ScaledSum) -> dict[int, tuple[object, ...]]:
-    """Return the kernel's `terms` for each contiguous part of `step_N`, keyed by the part's end."""
-    step = terms.step_N
-    if not isinstance(step, BorrowedGradient):
-        step = BorrowedGradient({0: step})
-    numbers = np.float32(step.scale), np.float32(terms.factor), np.float32(terms.decay)
+def _list_vectors(terms: AccumulatorTerms) -> tuple[np.ndarray, ...]:
+    return terms.params_N, terms.velocity_N, terms.next_velocity_N, terms.residual_N
+
+
+def _split_terms(terms: AccumulatorTerms) -> dict[int, tuple[object, ...]]:
+    """Return the kernel's `terms` for each contiguous part of the gradient, keyed by its end."""
+    gradient = terms.gradient
+    rule = terms.weight_decay, terms.momentum, terms.nesterov
+    numbers = np.array([gradient.scale, terms.clip, *rule, terms.lr, terms.decay], np.float32)
+    peer_addresses = np.array([peer_grad.ctypes.data for peer_grad in terms.peer_grads], np.int64)
     return {
-        start + len(part_N): (terms.base_N, part_N, start, numbers)
-        for start, part_N in step.parts.items()
+        start + len(part_N): (part_N, start, peer_addresses, _list_vectors(terms), numbers)
+        for start, part_N in gradient.parts.items()
+        if len(part_N)
     }

@@ -50,7 +50,7 @@ class DdpFlatModel(FlatModel):
         pages = mmap.mmap(-1, self.n_params * self.dtype.itemsize, mmap.MAP_PRIVATE)
         return torch.frombuffer(pages, dtype=self.dtype)
 
-    def place_gradients(self, memory_P: Tensor) -> None:
+    def place_gradients(self, memory_P: Tensor, *, is_zero: bool = False) -> None:
         """Make `memory_P` the gradient vector, which `put_gradient` overwrites before any use."""
         self.grads_P = memory_P
 

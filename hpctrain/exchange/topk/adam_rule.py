@@ -16,17 +16,18 @@ Shapes: R rows and C columns of a matrix, F rows and columns of all matrices, K 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.kernel_threads import map_over_items
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
-from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.params.dtensor import local_shard
 from hpctrain.params.flat import FlatModel
@@ -38,8 +39,6 @@ _MIN_SQUARE = 1e-16
 """The square of Adam's usual eps. It bounds the weight of a row whose gradients were all zero."""
 _MAX_SQUARE = 1e30
 """Keeps the running means finite if the square of a finite gradient overflows."""
-_MAX_SPARSE_DENSITY = 0.05
-"""Up to this density, a CPU visits the received elements instead of the whole matrix."""
 
 
 @dataclass(frozen=True)
@@ -61,8 +60,8 @@ class _Received:
     """The number of non-zero elements in each row, as int64."""
     min_rate: float
     """A lower bound on the probability that an element is sent in a step."""
-    indices_K: np.ndarray | None
-    """The ascending indices of those elements; None if the whole matrix is to be visited."""
+    entries: SparseVector | None
+    """Those elements, coalesced; None if the whole matrix is to be visited."""
 
 
 class AdamRule:
@@ -74,7 +73,6 @@ class AdamRule:
     Args:
         flat: The model.
         positions: The ascending indices of the parameters that top-k may compress.
-        selector: Finds the received elements on a CPU.
 
     Attributes:
         squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
@@ -82,9 +80,8 @@ class AdamRule:
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
     """
 
-    def __init__(self, flat: FlatModel, positions: Sequence[int], selector: TopkSelector) -> None:
+    def __init__(self, flat: FlatModel, positions: Sequence[int]) -> None:
         self._flat = flat
-        self._selector = selector
         self._matrices: dict[int, _Matrix] = {}
         table = []
         n_factors = 0
@@ -130,7 +127,7 @@ class AdamRule:
 
     def record_sum(
         self,
-        sums: Mapping[int, Tensor],
+        read_sum: Callable[[int], Tensor | SparseVector],
         densities: Mapping[int, float],
         step: int,
         *,
@@ -139,35 +136,58 @@ class AdamRule:
         """Update the running means from the received sum, and count its elements.
 
         Args:
-            sums: Each parameter's summed gradient as a vector, by the parameter's index.
+            read_sum: Returns a parameter's summed gradient as a vector, given its index.
             densities: The fraction that each node has sent of each parameter's bucket.
             step: The number of earlier exchanges, which bounds how long an element has waited.
             accumulates: True if the optimizer's next step also gets the previous sum.
         """
         earlier = self._received if accumulates else {}
         self._received = {}
+        sums = {position: read_sum(position) for position in self._matrices}
+        sparse = {i: total for i, total in sums.items() if isinstance(total, SparseVector)}
+        sparse_squares = self._sum_sparse_squares(sparse)
         fresh = []
         for position, matrix in self._matrices.items():
-            density = densities[position]
-            sum_RC = sums[position].view(matrix.height, -1)
-            indices_K = None
-            if sum_RC.device.type == "cpu" and density <= _MAX_SPARSE_DENSITY:
-                indices_K, values_K = self._selector.find_nonzero(sum_RC.view(-1).numpy())
-                counts_R, rows_R, columns_C = _sum_sparse_squares(matrix, indices_K, values_K)
+            total = sums[position]
+            if isinstance(total, SparseVector):
+                counts_R, rows_R, columns_C = map(torch.from_numpy, sparse_squares[position])
             else:
-                counts_R, rows_R, columns_C = _sum_dense_squares(sum_RC)
+                counts_R, rows_R, columns_C = _sum_dense_squares(total.view(matrix.height, -1))
             fresh += [rows_R / matrix.width, columns_C / matrix.height]
+            entries = sparse.get(position)
             if position in earlier:
                 counts_R = torch.maximum(counts_R, earlier[position].counts_R)
-                indices_K = None
+                entries = None
             # No element can have been in the residual for more steps than the run has made.
-            min_rate = max(density, 1 / (step + 1))
-            self._received[position] = _Received(counts_R, min_rate, indices_K)
+            min_rate = max(densities[position], 1 / (step + 1))
+            self._received[position] = _Received(counts_R, min_rate, entries)
 
         fresh_F = torch.cat(fresh).div_(self.loss_scale**2).clamp_(max=_MAX_SQUARE).float()
         decayed_F = self.squares_F * _SQUARES_DECAY
         self.set_squares(decayed_F + fresh_F * (1.0 - _SQUARES_DECAY))
         self._earlier_squares_F = decayed_F
+
+    def _sum_sparse_squares(
+        self, sums: Mapping[int, SparseVector]
+    ) -> dict[int, tuple[np.ndarray, ...]]:
+        """Return the results of `_sum_dense_squares` for sparse sums, which the threads share."""
+
+        def sum_squares(position: int) -> tuple[np.ndarray, ...]:
+            return sums[position].sum_squares_as_matrix(self._matrices[position].width)
+
+        sizes = [len(total.indices_K) for total in sums.values()]
+        return dict(zip(sums, map_over_items(sum_squares, list(sums), sizes), strict=True))
+
+    def overdue_shares(self, position: int, beta: float) -> np.ndarray:
+        """Return the (K,) overdue share of each entry of a parameter's sparse sum, on a CPU.
+
+        An optimizer that adds them itself does not need `paying_overdue_momentum`.
+        """
+        received = self._received[position]
+        width = self._matrices[position].width
+        shares = _overdue_shares(width, received.min_rate, beta, self._flat.device).numpy()
+        counts_R = received.counts_R.numpy()
+        return shares.take(counts_R).repeat(counts_R)
 
     def discard_sum(self) -> None:
         """Cancel the momentum correction for the last gradient, which was discarded."""
@@ -205,7 +225,7 @@ class AdamRule:
                 shares_R = shares[received.counts_R]
                 if moment.maximize:
                     shares_R.neg_()
-                if received.indices_K is None or moment_RC.dtype != torch.float32:
+                if received.entries is None or moment_RC.dtype != torch.float32:
                     stack.enter_context(
                         _adding_dense(moment_RC, gradient_RC, shares_R, grad_scale, found_inf)
                     )
@@ -248,35 +268,22 @@ def _sum_dense_squares(sum_RC: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     return sum_RC.count_nonzero(1), squares_RC.sum(1), squares_RC.sum(0)
 
 
-def _sum_sparse_squares(
-    matrix: _Matrix, indices_K: np.ndarray, values_K: np.ndarray
-) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the results of `_sum_dense_squares` for a matrix given by its non-zero elements."""
-    rows_K = indices_K // matrix.width
-    columns_K = indices_K - rows_K * matrix.width
-    squares_K = np.square(values_K, dtype=np.float64)
-    return (
-        torch.from_numpy(np.bincount(rows_K, minlength=matrix.height)),
-        torch.from_numpy(np.bincount(rows_K, weights=squares_K, minlength=matrix.height)),
-        torch.from_numpy(np.bincount(columns_K, weights=squares_K, minlength=matrix.width)),
-    )
-
-
 @contextmanager
 def _adding_sparse(
     moment_RC: Tensor, gradient_RC: Tensor, shares_R: Tensor, received: _Received
 ) -> Iterator[None]:
     """Add each row's share of the received elements to the moment, within a `with` block."""
-    indices_K = received.indices_K
-    assert indices_K is not None
+    entries = received.entries
+    assert entries is not None
     overdue_K = shares_R.numpy().repeat(received.counts_R.numpy())
-    overdue_K *= gradient_RC.numpy().take(indices_K)
+    overdue_K *= gradient_RC.take(torch.from_numpy(entries.indices_K)).numpy()
+    overdue = replace(entries, values_K=overdue_K)
     moment_N = moment_RC.view(-1).numpy()
-    np.add.at(moment_N, indices_K, overdue_K)
+    overdue.add_to(moment_N)
     try:
         yield
     finally:
-        np.subtract.at(moment_N, indices_K, overdue_K)
+        overdue.add_to(moment_N, sign=-1)
 
 
 @contextmanager

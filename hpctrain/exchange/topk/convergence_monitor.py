@@ -18,7 +18,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange.topk.gradient_shards import GradientShard
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader

@@ -23,13 +23,12 @@ import numpy as np
 import torch
 
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, alias_renamed_methods
+from hpctrain.compress.numba_fallback import TOPK_STEP, choose_numba_or_numpy
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
-from hpctrain.compress.topk.error_feedback_gpu import (
-    AnyErrorFeedback,
-    GpuErrorFeedback,
-    numpy_to_device,
-)
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback, numpy_to_device
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compression_groups import CompressionGroups
@@ -384,9 +383,12 @@ class TopkGradientShards:
         if self._on_host:
             # Backward then writes straight into the memory that the node's other ranks read.
             own_gradient_P = self._gradients[groups.intra_comm.rank]
-            context.flat.place_gradients(torch.from_numpy(own_gradient_P))
+            context.flat.place_gradients(torch.from_numpy(own_gradient_P), is_zero=True)
 
-        self.max_numel = max((layout.numel for layout in all_layouts), default=0)
+        max_numel = max((layout.numel for layout in all_layouts), default=0)
+        requested = config.kernel if self._on_host else "numpy"  # compile no unused kernel
+        kernel = choose_numba_or_numpy(TOPK_STEP, context.flat.n_params, requested)
+        self.selector = TopkSelector(max(max_numel, 1), kernel=kernel)
         self.by_bucket: list[list[GradientShard]] = []
         """All shards of each bucket, since every rank applies the results of every shard."""
         self.local: list[GradientShard | None] = []
@@ -555,13 +557,10 @@ class TopkGradientShards:
         """Return the factor, at most 1, that clips the gradient's norm before top-k selection.
 
         The gradient is the sum over this rank's compression group (its node, or itself alone).
-        Collective over the group.
+        All of its buckets must be summed. Collective over the group.
         """
         if self._clip_norm is None:
             return 1.0
-        if self._gpu_sums:
-            for bucket in range(len(self.by_bucket)):
-                self._gpu_sums.wait_for_sum_in_node(bucket)
         norm = self._node_gradient_norm()
         # The norm of the global sum is not known yet. M independent gradients of this norm add up
         # to about clip_norm (the local gradient clipping of Lin et al. 2018).
@@ -573,7 +572,6 @@ class TopkGradientShards:
 
         Without summing within nodes, it is this rank's norm. Collective over the ranks summed.
         """
-        self.memory.fence()  # all ranks have written their gradients
         shard_id = self.groups.shard_id
         if shard_id is not None:
             self._stats[shard_id][:, _GRAD_SQ_COLUMN] = self._squared_shard_norms()
@@ -682,7 +680,8 @@ class TopkGradientShards:
         Collective over the ranks that share it.
         """
         if self._on_host:
-            self._flat.place_gradients(torch.zeros_like(self._flat.grads_P))
+            zeros_P = np.zeros(self._flat.n_params, np.float32)  # takes no memory until written
+            self._flat.place_gradients(torch.from_numpy(zeros_P), is_zero=True)
         # These lists hold views of the shared memory, so clear them before it is freed.
         self.by_bucket = []
         self.local = []
@@ -782,6 +781,7 @@ class TopkGradientShards:
             dense_N=None if has_residual else sum_N,
             second_moment=second_moment,
             residual_N=shared_residual_N,
+            selector=self.selector,
         )
 
     def _create_adam_second_moment(self, layout: ShardLayout) -> AdamSecondMoment | None:

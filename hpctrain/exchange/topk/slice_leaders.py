@@ -27,7 +27,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback, GpuErrorFeedback
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import SparseEntries, TopkSelector, trim_to_topk
 from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_in_rows
 from hpctrain.compress.topk.selection_weights import SelectionWeights

@@ -17,7 +17,7 @@ from collections.abc import Generator, Iterator, Sequence
 
 import numpy as np
 
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import NO_ENTRIES, TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, AcceptsReleasedNames
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,

@@ -26,11 +26,8 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from hpctrain.compress.topk.error_feedback_gpu import (
-    AnyErrorFeedback,
-    GpuErrorFeedback,
-    numpy_to_device,
-)
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback, numpy_to_device
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.select_gpu import (
     SparseRows,
@@ -141,6 +138,12 @@ class BatchedSparseCollective(SparseCollective):
         values_MC = values_SMC.view(n_messages, -1).cpu().numpy()
         for indices_C, values_C in zip(indices_MC, values_MC, strict=True):
             yield indices_C[values_C != 0.0], values_C[values_C != 0.0]
+
+    def concatenated_results(self, step: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return all of `results` as one pair on a CPU, without a loop over the senders. Local."""
+        indices_SMC, values_SMC = self._decode_results([self._inbox], step)
+        is_sent_SMC = values_SMC.numpy() != 0.0
+        return indices_SMC.numpy()[is_sent_SMC], values_SMC.numpy()[is_sent_SMC]
 
     def add_results(
         self, inboxes: Sequence[np.ndarray], step: int, vector_N: Tensor, sign: int

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.compress.topk.error_feedback_gpu import AnyErrorFeedback
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.density_cost_model import Compressor, StepTimeCostModel

@@ -1,10 +1,14 @@
 """`TopkExchange`: runs one step of top-k sparsification, from backward hooks to the update.
 
-    arm                 chooses k, before the backward pass
-    _on_bucket_ready    starts a bucket's task, or defers it to `finish` (Horovod, clipping)
-    _exchange_shard     in that task, selects and sends (`SparseCollective.exchange`)
-    finish              waits for all tasks
-    apply               stores the new residuals, and subtracts the sum from the weights
+`arm` chooses k before the backward pass. Each bucket then passes four stages:
+
+    1. sum in the node    `NodeSum`             shared memory, Horovod or NCCL
+    2. select             `AnyErrorFeedback`    one pass on a CPU, or on the GPU
+    3. exchange           `SparseCollective`    the messages between the nodes
+    4. apply              `UpdateWriter`        to the weights, the gradient or the optimizer
+
+The first three form the bucket's task, `_sum_bucket`. It starts during the backward pass, unless
+clipping needs the whole gradient, and `finish` waits for it. `apply` runs the last stage.
 
 With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
 it is one of `gradient_shards.KINDS`, or its GPU version.
@@ -20,11 +24,12 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
@@ -35,16 +40,14 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
-from hpctrain.exchange.topk.gradient_shards import GradientShard, TopkGradientShards
+from hpctrain.exchange.topk.gradient_shards import TopkGradientShards
 from hpctrain.exchange.topk.group_routing import GroupRouting
+from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
-from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
+from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import Counter, Placed, State
-from hpctrain.transport.communicator import DenseReducer
-from hpctrain.transport.dense_reducer import horovod_step_metrics
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 if TYPE_CHECKING:
@@ -98,11 +101,6 @@ class TopkExchange(Exchange):
         self._gpu_sums = make_gpu_dense_sums(config, context, self._buckets)
         can_sum_in_node = context.on_host or self._gpu_sums is not None
         self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and can_sum_in_node)
-        self._reducer: DenseReducer | None = None
-        """All-reduces within the node; without it, the ranks read each other's shared memory."""
-        if config.dense_backend == "horovod":
-            node = self._groups.intra_comm
-            self._reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
 
         self._routing = GroupRouting(config, context, self._groups)
         leaders = self._routing.leaders
@@ -114,12 +112,18 @@ class TopkExchange(Exchange):
         )
         self._policy = SparseOrDenseSelector(config, self._shards)
         shards = chain.from_iterable(self._shards.by_bucket)
-        self._selects = any(shard.sparse for shard in shards)
-        selects_on_cpu = self._groups.count > 1 and context.on_host
-        kernel = config.kernel if selects_on_cpu else "numpy"  # compile no unused kernel
-        self._selector = TopkSelector(max(self._shards.max_numel, 1), kernel=kernel)
+        self.selects = any(shard.sparse for shard in shards)
+        """False if every step is dense, as on a single node."""
+        self._selector = self._shards.selector
+        self.kernel = self._selector.kernel
 
+        self._node_sum = self._make_node_sum(context)
         self._connect_to_backward(context)
+        self._writer: UpdateWriter
+        if context.on_host:
+            self._writer = CpuUpdateWriter(flat, self.gives, self.kernel, self._borrowed)
+        else:
+            self._writer = GpuUpdateWriter(flat, self.gives, uses_nccl=self._gpu_sums is not None)
 
         self._fingerprint: dict[str, Counter] = {
             "gives": self.gives,
@@ -147,7 +151,19 @@ class TopkExchange(Exchange):
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
         self._rollback_squares_F: torch.Tensor | None = None
+        selects_on_cpu = self._groups.count > 1 and context.on_host
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
+
+    def _make_node_sum(self, context: ExchangeContext) -> NodeSum:
+        """Connect the backend that sums inside a node. Collective."""
+        if self._gpu_sums:
+            return NcclSum(self._flat, self._buckets, self._gpu_sums)
+        if self._config.dense_backend == "horovod":
+            node = self._groups.intra_comm
+            reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
+            if reducer:  # a single rank gets none
+                return HorovodSum(self._flat, self._buckets, reducer)
+        return SharedMemorySum(self._flat, self._buckets, self._shards.memory)
 
     def _connect_to_backward(self, context: ExchangeContext) -> None:
         """Set up how gradients arrive, and how their communication overlaps backward. Local."""
@@ -158,16 +174,16 @@ class TopkExchange(Exchange):
             stream=self._gpu_sums.stream if self._gpu_sums else None,
         )
         self._bucket_hooks = ReadyBuckets(
-            flat, self._buckets, self._on_bucket_ready, any_order=self._reducer is None
+            flat, self._buckets, self._on_bucket_ready, any_order=self._node_sum.any_order
         )
         self._deferred: list[int] = []
         """The ready buckets whose tasks start in `finish`."""
         self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
-        # The node's other ranks, or Horovod, would need the gradient in the flat vector.
-        sums_alone = self._groups.intra_comm.size == 1 and self._reducer is None
-        self._can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
+        sums_alone = self._groups.intra_comm.size == 1
+        self.can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
+        """True if gradients can be read outside the flat vector, since no other rank needs them."""
         self._borrowed: dict[int, torch.Tensor] = {}
-        """This step's gradients that are not in the flat vector, by the parameter's index."""
+        """The gradients that `borrow_gradient` has taken in this step, by the parameter's index."""
         self._borrowed_scale = 1.0
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
         reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
@@ -176,8 +192,21 @@ class TopkExchange(Exchange):
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
-        horovod_bucket = self._reducer.awaited_bucket_index if self._reducer else -1
-        return max(self._pipeline.awaited_bucket_index, horovod_bucket)
+        return max(self._pipeline.awaited_bucket_index, self._node_sum.awaited_bucket_index)
+
+    def keep_sum_sparse(self) -> None:
+        """Leave a CPU's sum to an optimizer that reads `summed_gradient`, not `.grad`. Local."""
+        self._writer = CpuUpdateWriter(self._flat, self.gives, self.kernel, {}, stays_sparse=True)
+
+    def summed_gradient(self, position: int) -> torch.Tensor | SparseVector:
+        """Return a parameter's gradient after `apply`: (N,), or as coalesced entries. Local."""
+        return self._writer.summed_gradient(position)
+
+    def overdue_shares(self, position: int, beta: float) -> np.ndarray | None:
+        """Return `AdamRule.overdue_shares` of a sparse gradient; None without that rule. Local."""
+        if self.adam_rule and self._flat.shapes[position].numel():
+            return self.adam_rule.overdue_shares(position, beta)
+        return None
 
     def enable_adam_rule(self, positions: Collection[int]) -> None:
         config = self._config
@@ -189,12 +218,12 @@ class TopkExchange(Exchange):
         # only if the first moment of every compressed parameter is accessible.
         missing = [position for position in compressed if position not in positions]
         if missing:
-            self.parameter_without_adam = self._flat.names[missing[0]] if self._selects else ""
+            self.parameter_without_adam = self._flat.names[missing[0]] if self.selects else ""
             return
         if not positions:  # nothing is compressed, and the optimizer is not Adam
             return
-        self.adam_rule = AdamRule(self._flat, compressed, self._selector)
-        if self._selects:
+        self.adam_rule = AdamRule(self._flat, compressed)
+        if self.selects:
             self.algorithm += _ADAM_RULE_NOTE
 
     def shift_parameters(self) -> None:
@@ -241,7 +270,7 @@ class TopkExchange(Exchange):
         self._bucket_hooks.disarm()
 
     def borrow_gradient(self, position: int, gradient_N: torch.Tensor, scale: float) -> bool:
-        if not self._can_borrow or self._policy.is_dense[self._bucket_of[position]]:
+        if not self.can_borrow or self._policy.is_dense[self._bucket_of[position]]:
             return False
         self._borrowed[position] = gradient_N
         self._borrowed_scale = scale
@@ -259,8 +288,7 @@ class TopkExchange(Exchange):
         self._bucket_hooks.finish()
         self._start_deferred_buckets()
         self._pipeline.finish()
-        if self._gpu_sums:
-            self._gpu_sums.end_step()
+        self._node_sum.end_step()
         # Each rank has received only its own shards, and will read the others in shared memory.
         self._shards.memory.fence()
         self._exposed_s = time.perf_counter() - began
@@ -295,14 +323,18 @@ class TopkExchange(Exchange):
         if self._policy.sums_use_gradient_memory or self._gpu_sums:
             # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
-        self._borrowed.clear()
+        self._return_borrowed_gradients()
         self._step += 1
         return unreached
 
     def scale_residual(self, factor: float) -> None:
         if self.adam_rule:
             self.adam_rule.scale_last_sum(factor)
-        super().scale_residual(factor)
+        state = self.state()
+        for placed in state.tensors.values():
+            if placed.pieces:  # these are copies, so a second copy would only raise the peak memory
+                placed.tensor.mul_(factor)
+        self.load_state(state)
 
     def replace_residual(self, state: State) -> None:
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
@@ -360,10 +392,7 @@ class TopkExchange(Exchange):
         """Remove the hooks, stop the background thread, and free shared memory. Collective."""
         self._bucket_hooks.close()
         self._pipeline.close()
-        if self._reducer:
-            self._reducer.close()
-        if self._gpu_sums:
-            self._gpu_sums.close()
+        self._node_sum.close()
         self._shards.close()
 
     def state(self) -> State:
@@ -427,7 +456,7 @@ class TopkExchange(Exchange):
 
     def _update_adam_rule(self) -> None:
         """Pass the summed gradient of this step to `adam_rule`. Local."""
-        if not (self.adam_rule and self._selects):
+        if not (self.adam_rule and self.selects):
             return
         densities: dict[int, float] = {}
         for bucket, shards in zip(self._buckets, self._shards.by_bucket, strict=True):
@@ -435,9 +464,9 @@ class TopkExchange(Exchange):
             if not self._policy.is_dense[bucket.index]:
                 density = sum(shard.k for shard in shards) / (bucket.stop - bucket.start)
             densities |= dict.fromkeys(bucket.parameters, density)
-        sums = {i: self._flat.grads_P[region] for i, region in enumerate(self._flat.slices)}
-        sums |= self._borrowed
-        self.adam_rule.record_sum(sums, densities, self._step, accumulates=self._accumulates)
+        self.adam_rule.record_sum(
+            self.summed_gradient, densities, self._step, accumulates=self._accumulates
+        )
 
     @property
     def _accumulates(self) -> bool:
@@ -448,25 +477,15 @@ class TopkExchange(Exchange):
         return snapshot_step < self._step
 
     def _on_bucket_ready(self, bucket: int) -> None:
-        """Start communicating a gradient bucket, once backward has computed all its gradients.
-
-        With Horovod, only the all-reduce within the node starts here; `finish` does the rest.
-        """
-        if self._reducer:
-            self._reducer.start_bucket_reduce(bucket, self._bucket_gradient(bucket))
-            self._deferred.append(bucket)
-            return
-
-        # This thread launches NCCL's collectives, unless the task is timed and launches its own.
-        sums = None if self._pipeline.sequential else self._gpu_sums
-        if sums:
-            sums.start_sum_in_node(bucket)
-
+        """Start communicating a gradient bucket, once backward has computed all its gradients."""
+        is_timed = self._pipeline.sequential
+        self._node_sum.start(bucket, is_timed=is_timed)
+        self._locate_gradient(bucket)
         if self._shards.clips_gradient:
             # The clipping factor depends on the buckets that are still to come.
             self._deferred.append(bucket)
-        elif sums and self._policy.is_dense[bucket]:
-            self._start_dense_gpu_bucket(sums, bucket)
+        elif self._gpu_sums and self._policy.is_dense[bucket] and not is_timed:
+            self._start_dense_gpu_bucket(self._gpu_sums, bucket)
         else:
             self._pipeline.start(bucket, self._sum_bucket(bucket))
 
@@ -484,8 +503,7 @@ class TopkExchange(Exchange):
 
     def _start_deferred_buckets(self) -> None:
         """Start the buckets that had to wait for the end of the backward pass. Collective."""
-        if self._reducer:
-            self._reducer.wait_for_all_buckets()
+        self._node_sum.end_backward(needs_all=self._shards.clips_gradient)
         self._clip_factor = self._shards.compute_clip_factor()
         for bucket in self._deferred:
             self._pipeline.start(bucket, self._sum_bucket(bucket))
@@ -499,13 +517,14 @@ class TopkExchange(Exchange):
         divisor = 1
         if self._divisor is not None:  # a custom loop has not averaged its gradient yet
             divisor = yield from self._divisor()
-        if self._gpu_sums:
-            self._gpu_sums.wait_for_sum_in_node(bucket)
-        self._begin_bucket(bucket, divisor)
-        if not self._gpu_sums:
-            # The accumulator reads the gradients of the node's other ranks, which must be complete.
-            self._shards.memory.fence()
+        lr = self._lr
+        is_power_of_two = (divisor & (divisor - 1)) == 0
+        if is_power_of_two:  # dividing the learning rate is then exact, and saves a pass
+            lr /= divisor
+            divisor = 1
+        yield from self._node_sum.complete(bucket, divisor)
 
+        self._begin_selection(bucket, lr)
         if self._gpu_sums and self._policy.is_dense[bucket]:
             yield from self._all_reduce_on_gpu(self._gpu_sums, bucket)
         else:
@@ -513,7 +532,7 @@ class TopkExchange(Exchange):
 
     def _all_reduce_on_gpu(self, sums: GpuDenseSums, bucket: int) -> BucketTask:
         """Replace a bucket's gradient by the sum of all groups' accumulators. Collective."""
-        gradient_N = self._bucket_gradient(bucket)
+        gradient_N = self._node_sum.gradient(bucket)
         shard = self._shards.local[bucket]
         if shard is not None:
             shard.write_dense_update(self._flat.grads_P)
@@ -525,18 +544,8 @@ class TopkExchange(Exchange):
             header = CombinedHeader(finite=math.isfinite(total.wait_and_get_tensor()))
             self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
 
-    def _bucket_gradient(self, bucket: int) -> torch.Tensor:
-        region = self._buckets[bucket]
-        return self._flat.grads_P[region.start : region.stop]
-
-    def _begin_bucket(self, bucket: int, divisor: int) -> None:
-        """Divide a bucket's gradient, and begin the step of this rank's error feedback. Local."""
-        lr = self._lr
-        is_power_of_two = (divisor & (divisor - 1)) == 0
-        if is_power_of_two:
-            lr /= divisor  # this is exact, and saves a pass over the gradient
-        else:
-            self._bucket_gradient(bucket).div_(divisor)
+    def _begin_selection(self, bucket: int, lr: float) -> None:
+        """Begin the step of this rank's error feedback for a bucket. Local."""
         shard = self._shards.local[bucket]
         if shard is not None and shard.feedback is not None:
             track_norm = _step_tracks_norm(self._step)
@@ -546,19 +555,29 @@ class TopkExchange(Exchange):
             shard.feedback.weights = rule.weights(layout.start, layout.stop) if rule else None
             # The residual decays once per optimizer step, not once per accumulated pass.
             shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
-            if isinstance(shard.feedback, ErrorFeedback):
-                shard.feedback.borrowed = self._find_borrowed(bucket)
 
-    def _find_borrowed(self, bucket: int) -> BorrowedGradient | None:
-        """Return a bucket's gradient if `borrow_gradient` has taken it in this step. Local."""
+    def _locate_gradient(self, bucket: int) -> None:
+        """Point the selection to a bucket's gradient, if it is outside the flat vector. Local."""
+        shard = self._shards.local[bucket]
+        if not (self.can_borrow and shard and isinstance(shard.feedback, ErrorFeedback)):
+            return
         region = self._buckets[bucket]
-        if region.parameters[0] not in self._borrowed:
-            return None
-        parts = {}
-        for position in sorted(region.parameters):
-            start = self._flat.slices[position].start - region.start
-            parts[start] = self._borrowed[position].numpy()
-        return BorrowedGradient(parts, self._borrowed_scale)
+        if region.parameters[0] in self._borrowed:
+            slices = self._flat.slices
+            parts = [(slices[i].start, self._borrowed[i]) for i in sorted(region.parameters)]
+        elif self._flat.autograd_gradients:
+            parts = self._flat.gradient_parts(region.start, region.stop)
+        else:
+            return
+        arrays = {start - region.start: part_N.numpy() for start, part_N in parts}
+        shard.feedback.borrowed = BorrowedGradient(arrays, self._borrowed_scale)
+
+    def _return_borrowed_gradients(self) -> None:
+        """Drop the references to this step's gradients, so that they can be freed. Local."""
+        self._borrowed.clear()
+        for shard in self._shards.local:
+            if shard and isinstance(shard.feedback, ErrorFeedback):
+                shard.feedback.borrowed = None
 
     def _exchange_shard(self, bucket: int) -> BucketTask:
         """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""
@@ -615,18 +634,18 @@ class TopkExchange(Exchange):
     def _update_model(self, unused: Sequence[slice]) -> list[float]:
         """Write the step's result into the model, and return the seconds for each bucket. Local."""
         if self.gives == "gradient":
-            return self._apply_summed_updates(SummedUpdateWriter(self._flat.grads_P, "gradient"))
+            return self._apply_summed_updates()
 
         # As in torch's optimizers, a parameter without a gradient must not move.
         params_P = self._flat.params_P
         unused_values = [params_P[region].clone() for region in unused]
         self._apply_weight_decay()
-        apply_s = self._apply_summed_updates(SummedUpdateWriter(params_P, "update"))
+        apply_s = self._apply_summed_updates()
         for region, values in zip(unused, unused_values, strict=True):
             params_P[region] = values
         return apply_s
 
-    def _apply_summed_updates(self, target: SummedUpdateWriter) -> list[float]:
+    def _apply_summed_updates(self) -> list[float]:
         """Write the updates summed over all ranks into the weights or the gradient. Local.
 
         Returns the seconds that this took for each bucket.
@@ -634,41 +653,16 @@ class TopkExchange(Exchange):
         Subtracting an update costs one addition per sent element, not per parameter.
         """
         seconds = []
-        for bucket, shards in enumerate(self._shards.by_bucket):
+        self._writer.begin_step()
+        for bucket, shards in zip(self._buckets, self._shards.by_bucket, strict=True):
             began = time.perf_counter()
-            self._apply_bucket(target, bucket, shards)
+            if self._policy.is_dense[bucket.index]:
+                self._writer.write_dense(bucket, shards)
+            else:
+                self._writer.write_sparse(bucket, shards, self._step)
             seconds.append(time.perf_counter() - began)
-        target.flush_sparse_values_to_gpu()
+        self._writer.end_step()
         return seconds
-
-    def _apply_bucket(
-        self, target: SummedUpdateWriter, bucket: int, shards: Sequence[GradientShard]
-    ) -> None:
-        """Write one bucket's sum to `target`, from wherever its collective has left it. Local."""
-        is_dense = self._policy.is_dense[bucket]
-        if borrowed := self._find_borrowed(bucket):
-            # `borrow_gradient` accepts only in a group of one rank, so there is a single shard.
-            assert shards[0].sparse is not None
-            borrowed.overwrite(shards[0].sparse.results(self._step, bucket))
-            return
-        if is_dense and self._gpu_sums:  # NCCL has left the sum in the gradient
-            if self.gives == "update":
-                region = self._buckets[bucket]
-                params_N = self._flat.params_P[region.start : region.stop]
-                params_N.sub_(self._bucket_gradient(bucket))
-            return
-        if not is_dense and isinstance(shards[0].sparse, BatchedSparseCollective):
-            target.write_batched_results(shards, self._step)
-            return
-        for shard in shards:
-            layout = shard.layout
-            if is_dense or shard.sparse is None:
-                target.write_dense_sum(layout.start, layout.stop, shard.sum_N)
-                continue
-            target.zero_gradient_range(layout.start, layout.stop)
-            # Every rank adds the senders' values in the same order, so the sums are identical.
-            for indices_K, values_K in shard.sparse.results(self._step, bucket):
-                target.write_sparse_values(layout.start, indices_K, values_K)
 
     def _apply_weight_decay(self) -> None:
         """Apply AdamW's decoupled weight decay to the parameters before the update. Local.
@@ -684,7 +678,7 @@ class TopkExchange(Exchange):
     def _record_metrics(self) -> None:
         self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._stats)
         self._metrics |= self._policy.timing_overhead_metrics()
-        self._metrics |= horovod_step_metrics(self._reducer)
+        self._metrics |= self._node_sum.metrics_to_log()
 
     def _describe_algorithm(self, requested_backend: str, *, selects_on_cpu: bool) -> str:
         """Describe the collective, the selection and the dense sums in one log line. Local."""
@@ -694,8 +688,8 @@ class TopkExchange(Exchange):
         elif self._groups.count > 1:
             where = "by NCCL" if self._gpu_sums else "on the host"
             text += f"; dense sums {where}"
-        if self._reducer:
-            text += f"; inside a node {self._reducer.name}: {self._reducer.algorithm}"
+        if self._node_sum.description:
+            text += f"; inside a node {self._node_sum.description}"
         if self._config.dense_backend != requested_backend:
             text += " (top-k does not use Horovod on GPUs)"
         if self._routing.note:

@@ -1,60 +1,189 @@
-"""Writes the results of a top-k step into the weights or the gradient."""
+"""The last stage of top-k's step: applies the sum to the weights, or makes it the gradient."""
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from itertools import groupby
 from typing import Literal
 
 import numpy as np
-import torch
+from torch import Tensor
 
+from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
+from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.topk.gradient_shards import GradientShard
 from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
+from hpctrain.params.flat import FlatModel
+
+_MAX_SPARSE_DENSITY = 0.05
+"""Up to this density, visiting the received elements is faster than a pass over all elements."""
+
+_Shards = Sequence[GradientShard]
 
 
-class SummedUpdateWriter:
-    """Writes the top-k values summed over all ranks into the flat weights or gradient. Local.
+class UpdateWriter(ABC):
+    """Writes each bucket's sum over all ranks into the model.
+
+    Every rank adds the senders' values in the same order, so the results are bitwise identical.
 
     Args:
-        vector_P: A flat vector on any device.
-        gives: "update" subtracts the values; "gradient" overwrites the vector, with zeros where
-            nothing was sent.
+        flat: The model.
+        gives: "update" subtracts the sum from the weights; "gradient" overwrites the gradient,
+            with zeros where nothing was sent.
     """
 
-    def __init__(self, vector_P: torch.Tensor, gives: Literal["update", "gradient"]) -> None:
-        self._vector_P = vector_P
+    def __init__(self, flat: FlatModel, gives: Literal["update", "gradient"]) -> None:
+        self._flat = flat
         self._subtracts = gives == "update"
         self._sign = -1 if self._subtracts else 1
-        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
-        """Sparse (indices, values) pairs that `flush_sparse_values_to_gpu` will apply."""
-        self._host_P = vector_P.numpy() if vector_P.device.type == "cpu" else None
-        """The vector's memory as an array; None on a GPU."""
 
-    def write_dense_sum(self, start: int, stop: int, sum_N: np.ndarray) -> None:
-        """Subtract an all-reduced update from the weights, or store it as their gradient.
+    def begin_step(self) -> None:
+        """Prepare to write the buckets of a step."""
+        self._vector_P = self._flat.params_P if self._subtracts else self._flat.grads_P
 
-        It covers the elements [start, stop) of the flat vector.
-        """
-        values = numpy_to_device(sum_N, self._vector_P.device)
-        part = self._vector_P[start:stop]
+    def write_dense(self, bucket: GradientBucket, shards: _Shards) -> None:
+        """Write the sum of a bucket that was all-reduced."""
+        for shard in shards:
+            sum_N = numpy_to_device(shard.sum_N, self._vector_P.device)
+            part_N = self._vector_P[shard.layout.start : shard.layout.stop]
+            if self._subtracts:
+                part_N.sub_(sum_N)
+            else:
+                part_N.copy_(sum_N)
+
+    @abstractmethod
+    def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
+        """Decode a bucket's messages, and write their sum."""
+
+    def end_step(self) -> None:
+        """Complete the writes, and let go of the vector, which may lie in shared memory."""
+        del self._vector_P
+
+    def summed_gradient(self, position: int) -> Tensor | SparseVector:
+        """Return a parameter's written gradient: (N,), or coalesced if its entries are known."""
+        return self._flat.grads_P[self._flat.slices[position]]
+
+
+class CpuUpdateWriter(UpdateWriter):
+    """Applies the sum on a CPU, at a cost that follows the number of received elements.
+
+    Args:
+        flat: The model.
+        gives: See `UpdateWriter`.
+        kernel: The implementation of the sparse operations.
+        borrowed: The gradients that are overwritten in place of the flat vector, by the
+            parameter's index. The caller fills it in each step.
+        stays_sparse: Write no dense gradient, because the optimizer reads `summed_gradient`.
+    """
+
+    def __init__(
+        self,
+        flat: FlatModel,
+        gives: Literal["update", "gradient"],
+        kernel: ChosenKernel,
+        borrowed: dict[int, Tensor],
+        *,
+        stays_sparse: bool = False,
+    ) -> None:
+        super().__init__(flat, gives)
+        self._kernel = kernel
+        self._borrowed = borrowed
+        self._stays_sparse = stays_sparse
+        self._sparse_sums: dict[int, SparseVector] = {}
+
+    def begin_step(self) -> None:
+        super().begin_step()
+        self._sparse_sums.clear()
+
+    def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
+        received = self._decode(bucket, shards, step)
         if self._subtracts:
-            part.sub_(values)
-        else:
-            part.copy_(values)
+            received.add_to(self._vector_P.numpy()[bucket.start : bucket.stop], sign=-1)
+            return
+        total = received.coalesce()
+        density = sum(shard.k for shard in shards) / total.n
+        for position in bucket.parameters:
+            region = self._flat.slices[position]
+            part = total.narrow(region.start - bucket.start, region.stop - bucket.start)
+            if self._stays_sparse or density <= _MAX_SPARSE_DENSITY:
+                self._sparse_sums[position] = part
+            if not self._stays_sparse:
+                part.add_to(self._dense_gradient(position).zero_().numpy())
 
-    def zero_gradient_range(self, start: int, stop: int) -> None:
-        """Zero a range of the flat gradient before sparse top-k values are added to it.
+    def summed_gradient(self, position: int) -> Tensor | SparseVector:
+        return self._sparse_sums.get(position) or self._dense_gradient(position)
 
-        This does nothing if the values go to the weights instead.
-        """
+    def _dense_gradient(self, position: int) -> Tensor:
+        if position in self._borrowed:
+            return self._borrowed[position]
+        return self._flat.grads_P[self._flat.slices[position]]
+
+    def _decode(self, bucket: GradientBucket, shards: _Shards, step: int) -> SparseVector:
+        """Return the entries of all of a bucket's messages, in the order of their senders."""
+        # `concatenate` needs at least one array.
+        indices: list[np.ndarray] = [np.empty(0, np.int64)]
+        values: list[np.ndarray] = [np.empty(0, np.float32)]
+        for shard in shards:
+            if shard.sparse is None:
+                continue  # an empty shard has no collective
+            if isinstance(shard.sparse, BatchedSparseCollective):
+                results = [shard.sparse.concatenated_results(step)]
+            else:
+                results = list(shard.sparse.results(step, bucket.index))
+            offset = shard.layout.start - bucket.start
+            for indices_K, values_K in results:
+                indices.append(indices_K + offset if offset else indices_K)
+                values.append(values_K)
+        return SparseVector(
+            n=bucket.stop - bucket.start,
+            indices_K=np.concatenate(indices, dtype=np.int64),
+            values_K=np.concatenate(values, dtype=np.float32),
+            kernel=self._kernel,
+        )
+
+
+class GpuUpdateWriter(UpdateWriter):
+    """Applies the sum on a GPU without waiting for it.
+
+    With `uses_nccl`, the all-reduce of a dense bucket has left its sum in the gradient.
+    """
+
+    def __init__(
+        self, flat: FlatModel, gives: Literal["update", "gradient"], *, uses_nccl: bool
+    ) -> None:
+        super().__init__(flat, gives)
+        self._uses_nccl = uses_nccl
+        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
+        """The (indices, values) pairs of a user's collective, which works on the host."""
+
+    def write_dense(self, bucket: GradientBucket, shards: _Shards) -> None:
+        if not self._uses_nccl:
+            super().write_dense(bucket, shards)
+        elif self._subtracts:
+            region = slice(bucket.start, bucket.stop)
+            self._vector_P[region].sub_(self._flat.grads_P[region])
+
+    def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
         if not self._subtracts:
-            self._vector_P[start:stop] = 0.0
+            self._vector_P[bucket.start : bucket.stop] = 0.0
+        if isinstance(shards[0].sparse, BatchedSparseCollective):
+            self._write_batched_results(shards, step)
+            return
+        for shard in shards:
+            if shard.sparse is not None:
+                for indices_K, values_K in shard.sparse.results(step, bucket.index):
+                    self._pending.append((indices_K + shard.layout.start, values_K))
 
-    def write_batched_results(self, shards: Sequence[GradientShard], step: int) -> None:
+    def end_step(self) -> None:
+        if self._pending:
+            self._write_pending_results()
+        super().end_step()
+
+    def _write_batched_results(self, shards: _Shards, step: int) -> None:
         """Decode and apply a bucket's messages, batching adjacent shards of equal size."""
-        self.zero_gradient_range(shards[0].layout.start, shards[-1].layout.stop)
         for _, neighbors in groupby(shards, lambda shard: (shard.layout.numel, shard.k)):
             same_size = list(neighbors)
             collective = same_size[0].sparse
@@ -65,25 +194,11 @@ class SummedUpdateWriter:
             inboxes = [shard.inbox for shard in same_size]
             collective.add_results(inboxes, step, self._vector_P[start:stop], self._sign)
 
-    def write_sparse_values(self, start: int, indices_K: np.ndarray, values_K: np.ndarray) -> None:
-        """Subtract sparse top-k values from the weights, or add them to the gradient.
-
-        The indices are distinct and count from `start`. On a GPU, the values are only queued.
-        """
-        if self._host_P is None:
-            self._pending.append((indices_K + start, values_K))
-        elif self._subtracts:  # w <- w - sent_m, for one sender m
-            np.subtract.at(self._host_P[start:], indices_K, values_K)
-        else:
-            np.add.at(self._host_P[start:], indices_K, values_K)
-
-    def flush_sparse_values_to_gpu(self) -> None:
+    def _write_pending_results(self) -> None:
         """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
 
         A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
         """
-        if not self._pending:
-            return
         device = self._vector_P.device
         host_indices, host_values = zip(*self._pending, strict=True)
         all_indices = numpy_to_device(np.concatenate(host_indices), device)

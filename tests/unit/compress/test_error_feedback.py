@@ -59,7 +59,12 @@ class FeedbackFixture:
         self.params = np.random.default_rng(1).standard_normal(N).astype(np.float32)
         self.sums = None if waits else np.zeros(N, np.float32)
         self.feedback = ErrorFeedback(
-            rule, self.grads[0], self.grads[1:], self.params, self.sums, block=BLOCK
+            rule,
+            self.grads[0],
+            self.grads[1:],
+            self.params,
+            self.sums,
+            selector=TopkSelector(N, BLOCK),
         )
 
     def fill(self, step: int, scale: float = 1.0) -> np.ndarray:

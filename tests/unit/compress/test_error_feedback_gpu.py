@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
@@ -12,7 +14,7 @@ from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk.update_writer import SummedUpdateWriter
+from hpctrain.exchange.topk.update_writer import GpuUpdateWriter
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
@@ -51,7 +53,7 @@ def test_residual_and_momentum_on_a_gpu_match_the_cpu(rule):
         for on_device, theirs in zip(
             host.residual_and_momentum(), device.residual_and_momentum(), strict=True
         ):
-            torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=1e-7)
+            torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=5e-7)  # a few roundings
         assert device.residual_norm_sq == pytest.approx(host.residual_norm_sq, rel=1e-4)
 
 
@@ -120,9 +122,12 @@ def test_on_a_gpu_each_rank_sends_its_own_selection_without_numba(monkeypatch):
 
 def test_updates_are_written_to_a_vector_without_a_host_view():
     vector_P = torch.zeros(10)
-    target = SummedUpdateWriter(vector_P, "update")
-    target._host_P = None  # as on a GPU
-    target.write_sparse_values(2, np.array([0, 3]), np.array([1.0, 2.0], np.float32))
-    target.write_dense_sum(8, 10, np.ones(2, np.float32))
-    target.flush_sparse_values_to_gpu()
+    results = [(np.array([0, 3]), np.array([1.0, 2.0], np.float32))]
+    collective = SimpleNamespace(results=lambda step, bucket: results)
+    first, second = SimpleNamespace(index=0, start=2, stop=8), SimpleNamespace(start=8, stop=10)
+    writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), "update", uses_nccl=False)
+    writer.begin_step()
+    writer.write_sparse(first, [SimpleNamespace(layout=first, sparse=collective)], step=0)
+    writer.write_dense(second, [SimpleNamespace(layout=second, sum_N=np.ones(2, np.float32))])
+    writer.end_step()
     assert vector_P.tolist() == [0, 0, -1, 0, 0, -2, 0, 0, -1, -1]

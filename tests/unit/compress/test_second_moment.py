@@ -9,6 +9,7 @@ import torch
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
+from hpctrain.compress.topk.select import TopkSelector
 
 SIZES = [70, 40, 30]
 WHERE = [slice(0, 70), slice(70, 110), slice(110, 140)]
@@ -27,7 +28,14 @@ def test_matches_torch_adamw_with_sometimes_unused_parameters(on_host, betas):
     second = AdamSecondMoment(AdamHyperparams(betas, 1e-3, 1), params_N, updates, np.array(SIZES))
     rule, sums = PreTopkUpdateRule(betas[0]), np.zeros(N, np.float32)
     feedback = (
-        ErrorFeedback(rule, grad_N.numpy(), [], params_N.numpy(), second_moment=second, block=64)
+        ErrorFeedback(
+            rule,
+            grad_N.numpy(),
+            [],
+            params_N.numpy(),
+            second_moment=second,
+            selector=TopkSelector(len(grad_N), 64),
+        )
         if on_host
         else GpuErrorFeedback(rule, grad_N, params_N, sums, second, has_residual=True)
     )

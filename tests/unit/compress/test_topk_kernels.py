@@ -8,13 +8,12 @@ import torch
 from contract import rules
 
 from hpctrain.compress import kernel_threads
-from hpctrain.compress.topk import select as topk_select
 from hpctrain.compress.topk import select_numba as topk_select_numba
 from hpctrain.compress.topk import sparse_rounds_numba
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk.select import ScaledSum, TopkSelector
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.sync import Qsparse, qsparse
 from hpctrain.transport.threads import run_threads
 
@@ -82,8 +81,14 @@ def test_numba_and_numpy_accumulate_and_select_identically(kind, n):
         {"rule": PreTopkUpdateRule(feedback=False)},
         {"clip": 0.3},
         {"peers": list(vectors("ties", 5000, 1))},
+        {
+            "rule": PreTopkUpdateRule(0.9, nesterov=True, weight_decay=0.1, masking=True),
+            "clip": 0.3,
+            "peers": list(vectors("columns", 5000, 3)),
+        },
     ],
 )
+@pytest.mark.usefixtures("threads")
 def test_numba_matches_numpy_with_momentum_weight_decay_clipping_and_peers(options):
     grads_SN = vectors("heavy", 5000, 3)
     plain, fast = (feedback_steps(kernel, grads_SN, 50, 0.1, **options) for kernel in KERNELS)
@@ -96,7 +101,7 @@ def test_reading_the_gradient_in_place_matches_a_scaled_copy_bitwise(kernel):
     grads_SN = vectors("heavy", 20_011, 3)
     expected = feedback_steps(kernel, grads_SN * np.float32(1 / 3), 200, 1.0)
     unused_N = np.full(20_011, np.nan, np.float32)
-    feedback = ErrorFeedback(PreTopkUpdateRule(), unused_N, (), unused_N, block=3000)
+    feedback = ErrorFeedback(PreTopkUpdateRule(), unused_N, (), unused_N)
     selector = TopkSelector(20_011, 3000, kernel)
     starts = [0, 7, 5000, 5001]
     for grad_N, expected_bits in zip(grads_SN, expected, strict=True):
@@ -109,23 +114,6 @@ def test_reading_the_gradient_in_place_matches_a_scaled_copy_bitwise(kernel):
         feedback.subtract_sent_values(picked.indices_K, picked.values_K)
         feedback.commit_step()
         assert bits(picked, feedback.residual_N) == expected_bits
-
-        feedback.borrowed.overwrite([(picked.indices_K, picked.values_K)] * 2)
-        np.testing.assert_array_equal(np.flatnonzero(grad_N), picked.indices_K)
-        np.testing.assert_array_equal(grad_N[picked.indices_K], 2 * picked.values_K)
-
-
-def test_numba_leaves_accumulation_to_a_torch_without_fused_multiply_add(monkeypatch):
-    monkeypatch.setattr(topk_select, "_torch_add_rounds_once", lambda: False)
-    scan = topk_select_numba.add_and_find_above
-
-    def scan_without_adding(x_N, terms, *arguments):
-        assert terms is None
-        return scan(x_N, terms, *arguments)
-
-    monkeypatch.setattr(topk_select_numba, "add_and_find_above", scan_without_adding)
-    plain, fast = (feedback_steps(kernel, vectors("heavy", 5000, 3), 50, 0.1) for kernel in KERNELS)
-    assert plain == fast
 
 
 @pytest.mark.usefixtures("threads")
@@ -181,11 +169,10 @@ def test_sparse_rounds_are_bitwise_identical_with_numba_and_numpy(chunk, monkeyp
 
 def test_the_kernels_refuse_arrays_that_do_not_fit():
     x_N, indices_K = np.ones(100, np.float32), np.zeros(10, np.uint32)
-    for step_N, stop in [(x_N[:99], 99), (x_N, 101)]:
+    for peer_N, stop in [(x_N[:99], 99), (x_N, 101)]:
+        terms = ErrorFeedback(PreTopkUpdateRule(), x_N, [peer_N], x_N)._list_terms()
         with pytest.raises(ValueError, match="differ in length"):
-            topk_select_numba.add_and_find_above(
-                x_N, ScaledSum(x_N, step_N, 1.0), None, 0.0, 0, stop
-            )
+            topk_select_numba.add_and_find_above(x_N, terms, None, 0.0, 0, stop)
     for params_N, density, n_chunks, message in [
         (x_N[:99], 0.1, 2, "differ in length"),
         (x_N, 0.1, 1, "do not fit"),

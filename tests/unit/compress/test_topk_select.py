@@ -87,14 +87,15 @@ def test_blocks_are_prepared_once_in_order_even_when_the_threshold_is_missed():
     source_N = heavy_tailed(n)
     prepared = []
 
-    def prepare(start: int, stop: int) -> None:
-        prepared.append((start, stop))
-        x_N[start:stop] += source_N[start:stop]
+    class MisleadingSample:
+        def compute(self, region, out=None):
+            if out is None:
+                return np.full(len(source_N[region]), 1e3, np.float32)
+            prepared.append((region.start, region.stop))
+            out += source_N[region]
+            return out
 
-    def misleading(where: slice) -> np.ndarray:
-        return np.full(len(source_N[where]), 1e3, np.float32)
-
-    picked = TopkSelector(n).select_topk(x_N, 100, sample=misleading, prepare=prepare)
+    picked = TopkSelector(n).select_topk(x_N, 100, terms=MisleadingSample())
     np.testing.assert_array_equal(x_N, source_N)
     np.testing.assert_array_equal(picked.indices_K, expected(source_N, 100))
     assert prepared == [(a, min(a + BLOCK_ELEMENTS, n)) for a in range(0, n, BLOCK_ELEMENTS)]
@@ -129,15 +130,7 @@ def test_the_numba_scan_refuses_a_block_that_it_cannot_take():
     selector = TopkSelector(64, kernel="numba")
     for block in (np.zeros(64), np.zeros(128, np.float32)[::2]):
         with pytest.raises(TypeError, match="No matching definition"):
-            selector.find_nonzero(block)
-
-
-@pytest.mark.parametrize("kernel", ["numpy", "numba"])
-def test_non_zeros_are_found_in_a_matrix_that_is_longer_than_any_shard(kernel):
-    x_N = np.zeros(1000, np.float32)
-    x_N[[3, 999]] = 2.0, -1.0
-    indices_K, values_K = TopkSelector(250, kernel=kernel).find_nonzero(x_N)
-    assert (indices_K.tolist(), values_K.tolist()) == ([3, 999], [2.0, -1.0])
+            selector.select_topk(block, 1)
 
 
 def test_small_vectors_use_numpy_by_default():

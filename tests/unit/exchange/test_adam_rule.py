@@ -277,7 +277,7 @@ def test_a_shard_and_its_parts_select_the_largest_weighted_elements(kernel, seed
     grad_N, residual_N, *peers = rng.standard_normal((2 + seed % 2, n), np.float32)
     acc_N = np.float32(0.97) * residual_N + sum(peers, grad_N)
     selector = TopkSelector(n, 1000, kernel)
-    feedback = ErrorFeedback(PreTopkUpdateRule(), grad_N, peers, grad_N[:0], block=1000)
+    feedback = ErrorFeedback(PreTopkUpdateRule(), grad_N, peers, grad_N[:0])
     feedback.residual_N[:] = residual_N
     feedback.weights = weights
     feedback.decay = 0.97

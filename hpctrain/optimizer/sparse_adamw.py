@@ -1,0 +1,171 @@
+"""AdamW on a CPU that reads top-k's sum as a list of entries, and still updates every element.
+
+The norm and the clipping visit only the entries, so the update is the only pass over the model.
+Unlike torch's kernels, it gives bitwise identical weights on any processor and with any number of
+threads. The state is that of `AdamWOptimizer`.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Protocol
+
+import numpy as np
+
+from hpctrain.compress.kernel_threads import map_over_items, map_over_ranges
+from hpctrain.compress.numba_fallback import ChosenKernel
+from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.optimizer.adamw import AdamWOptimizer
+from hpctrain.params.flat import FlatModel
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from hpctrain.optimizer.config import AdamW
+
+_BLOCK = 1 << 15
+"""The number of elements on which NumPy works at a time, so that they stay in the cache."""
+_MIN_NORMAL = np.finfo(np.float32).tiny
+_NO_FLOATS = np.empty(0, np.float32)
+_NO_INDICES = np.empty(0, np.int64)
+
+_Arrays = tuple[np.ndarray, ...]
+
+
+class SparseGradientSource(Protocol):
+    """Interface of a gradient exchange that leaves its sum sparse."""
+
+    kernel: ChosenKernel
+
+    def summed_gradient(self, position: int) -> Tensor | SparseVector:
+        """Return a parameter's gradient of this step, as an (N,) tensor or a coalesced vector."""
+
+    def overdue_shares(self, position: int, beta: float) -> np.ndarray | None:
+        """Return the (K,) share of each entry that joins the first moment for one step, if any."""
+
+
+class SparseAdamWOptimizer(AdamWOptimizer):
+    """AdamW that takes its gradient from `source` instead of the flat gradient vector."""
+
+    def __init__(self, flat: FlatModel, config: AdamW, source: SparseGradientSource) -> None:
+        super().__init__(
+            flat,
+            shard=None,
+            betas=config.betas,
+            eps=config.eps,
+            weight_decay=config.weight_decay,
+            clip_norm=config.clip_norm,
+            half_life_batch=config.half_life_batch,
+        )
+        self._source = source
+        self._clip_factor = 1.0
+        self._stops = [region.stop for region in flat.slices]
+        vectors = [vector.numpy() for vector in (flat.params_P, *self.vectors.values())]
+        self._states = [tuple(vector[region] for vector in vectors) for region in flat.slices]
+        self._update = update_with_numpy
+        if source.kernel == "numba":
+            from hpctrain.compress.topk.apply_numba import update_with_adamw
+
+            self._update = update_with_adamw
+
+    def _clip_grad_norm(self, max_norm: float) -> float:
+        """Return the gradient's norm, and note the factor by which the update must scale it."""
+        blocks = []
+        for position in range(len(self._states)):
+            gradient = self._source.summed_gradient(position)
+            values = gradient.values_K if isinstance(gradient, SparseVector) else gradient.numpy()
+            blocks += [values[start : start + _BLOCK] for start in range(0, len(values), _BLOCK)]
+        squares = map_over_items(_sum_squares, blocks, [len(block) for block in blocks])
+        norm = math.sqrt(math.fsum(squares))
+        self._clip_factor = max_norm / norm if norm > max_norm else 1.0
+        return norm
+
+    def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
+        used = set(range(len(self._states))).difference(unreached)
+        gradients = {position: self._read_gradient(position) for position in used}
+        factors = {position: self._compute_factors(position, lr, batch) for position in used}
+
+        def update_range(start: int, stop: int) -> None:
+            for position in range(bisect_right(self._stops, start), len(self._stops)):
+                region = self._flat.slices[position]
+                if region.start >= stop:
+                    break
+                if position in used:
+                    first = max(start, region.start) - region.start
+                    last = min(stop, region.stop) - region.start
+                    state = self._states[position]
+                    self._update(state, gradients[position], factors[position], first, last)
+
+        map_over_ranges(update_range, self._flat.n_params, unit_elements=1)
+        self._count_missed_update(unreached, batch)
+
+    def _read_gradient(self, position: int) -> _Arrays:
+        """Return a parameter's gradient in the form that `update_with_numpy` takes."""
+        gradient = self._source.summed_gradient(position)
+        if not isinstance(gradient, SparseVector):
+            return gradient.numpy(), _NO_INDICES, _NO_FLOATS, _NO_FLOATS
+        shares_K = self._source.overdue_shares(position, self._b1)
+        if shares_K is None:
+            shares_K = _NO_FLOATS
+        return _NO_FLOATS, gradient.indices_K, gradient.values_K, shares_K
+
+    def _compute_factors(self, position: int, lr: float, batch: int | None) -> np.ndarray:
+        """Return the scalars of a parameter's update, in the order of `update_with_numpy`."""
+        missed, samples_missed = self._missed[:, position].tolist()
+        updates = self._updates - missed
+        decays = updates if batch is None else (self._samples - samples_missed) / batch
+        beta1 = self._b1
+        beta2 = self._b2 ** self._momentum_decay_exponent(batch)
+        root_scale = 1.0 / math.sqrt(1.0 - beta2**decays)
+        shrink = 1.0 - lr * self._decays[position]
+        rate = lr / (1.0 - beta1**updates)
+        betas = (beta1, 1.0 - beta1, beta2, 1.0 - beta2)
+        factors = (self._clip_factor, *betas, root_scale, self._eps, shrink, rate)
+        return np.array(factors, np.float32)
+
+
+def _sum_squares(values: np.ndarray) -> float:
+    """Sum the squares in float64. Unlike a dot product, NumPy's sum has a fixed order."""
+    return float(np.square(values, dtype=np.float64).sum())
+
+
+def update_with_numpy(
+    state: _Arrays, gradient: _Arrays, factors: np.ndarray, start: int, stop: int
+) -> None:
+    """Update the elements [start, stop) of one parameter with AdamW, in place.
+
+    Source: Loshchilov, Hutter 2017 (arXiv 1711.05101, algorithm 2).
+
+    Args:
+        state: The (N,) weights, first moments and second moments.
+        gradient: The (N,) dense gradient, and then the (K,) ascending indices, values and overdue
+            shares of a sparse one. Those that are absent are empty.
+        factors: The float32 scalars that are named below; they include the bias corrections.
+        start: The first element.
+        stop: The end of the range.
+    """
+    dense_N, indices_K, values_K, shares_K = gradient
+    clip, beta1, rest1, beta2, rest2, root_scale, eps, shrink, rate = factors
+    for first in range(start, stop, _BLOCK):
+        last = min(first + _BLOCK, stop)
+        params, mean, square = (vector[first:last] for vector in state)
+        entries = slice(*indices_K.searchsorted((first, last)))
+        received = slice(None) if len(dense_N) else indices_K[entries] - first
+        values = dense_N[first:last] if len(dense_N) else values_K[entries]
+        with np.errstate(all="ignore"):
+            grad = values * clip
+            overdue = shares_K[entries] * grad if len(shares_K) else np.float32(0.0)
+            mean[received] += overdue
+            mean *= beta1
+            mean[received] += grad * rest1
+            square *= beta2
+            square[received] += grad * rest2 * grad
+            params *= shrink
+            params -= mean / (np.sqrt(square) * root_scale + eps) * rate
+            mean[received] -= overdue
+            # The moments of a seldom sent element would stay subnormal, which slows many CPUs.
+            mean *= np.abs(mean) >= _MIN_NORMAL
+            mean += np.float32(0.0)  # turns -0 into 0
+            square *= square >= _MIN_NORMAL

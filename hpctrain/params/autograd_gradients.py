@@ -1,0 +1,82 @@
+"""Lets autograd allocate the large gradients of a CPU model, as it does in plain PyTorch.
+
+Accumulating into the flat gradient vector takes two passes: one to zero it, and one to add. If
+`.grad` is None instead, autograd keeps the tensor that it has computed. The exchange's hook then
+copies that tensor into the vector, or the exchange reads it where it is.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor, nn
+
+_MIN_ELEMENTS = 1 << 16
+"""A smaller gradient is zeroed and added faster than Python can hand it over."""
+
+
+class AutogradGradients:
+    """Tracks the gradients that autograd allocates outside the flat vector.
+
+    Args:
+        parameters: The parameters in the vector's order.
+        slices: Their slices of the vector.
+        stay_outside: True if nothing needs these gradients in the vector.
+    """
+
+    def __init__(
+        self, parameters: Sequence[nn.Parameter], slices: Sequence[slice], *, stay_outside: bool
+    ) -> None:
+        self.parameters: list[nn.Parameter] = []
+        """The parameters whose gradients autograd allocates."""
+        self._slices: list[slice] = []
+        self._other_slices: list[slice] = []
+        """The ranges of the vector between them."""
+        for parameter, region in zip(parameters, slices, strict=True):
+            if parameter.numel() >= _MIN_ELEMENTS and not parameter.is_complex():
+                self.parameters.append(parameter)
+                self._slices.append(region)
+            elif self._other_slices and self._other_slices[-1].stop == region.start:
+                self._other_slices[-1] = slice(self._other_slices[-1].start, region.stop)
+            else:
+                self._other_slices.append(region)
+        self._stops = [region.stop for region in self._slices]
+        self._may_stay = set(self.parameters if stay_outside else ())
+
+    def clear(self, grads_P: Tensor) -> None:
+        """Free the large gradients, and zero the others."""
+        for parameter in self.parameters:
+            parameter.grad = None
+        for region in self._other_slices:
+            grads_P[region].zero_()
+
+    def is_read_in_place(self, parameter: nn.Parameter) -> bool:
+        """Return True if `.grad` may stay where it is, which requires the vector's layout."""
+        grad = parameter.grad
+        if parameter not in self._may_stay or grad is None or grad.layout != torch.strided:
+            return False
+        if parameter.is_contiguous():  # dimensions of size 1 may have any stride
+            return grad.is_contiguous()
+        return grad.stride() == parameter.stride()
+
+    def find_parts(self, grads_P: Tensor, start: int, stop: int) -> list[tuple[int, Tensor]]:
+        """Return the gradient's elements [start, stop) as (offset, (N,) view) pairs, in order."""
+        parts = []
+        for index in range(bisect_left(self._stops, start + 1), len(self._slices)):
+            region = self._slices[index]
+            parameter = self.parameters[index]
+            if region.start >= stop:
+                break
+            if parameter.grad is None or not self.is_read_in_place(parameter):
+                continue
+            if start < region.start:
+                parts.append((start, grads_P[start : region.start]))
+                start = region.start
+            grad_N = parameter.grad.detach().as_strided((parameter.numel(),), (1,))
+            parts.append((start, grad_N[start - region.start : stop - region.start]))
+            start = region.stop
+        if start < stop or not parts:
+            parts.append((start, grads_P[start:stop]))
+        return parts
