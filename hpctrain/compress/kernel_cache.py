@@ -27,12 +27,18 @@ log = logging.getLogger(__name__)
 _OPTIONS = {"nogil": True, "error_model": "numpy"}
 
 
-def kernel(signature: Any) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def kernel(
+    signature: Any, *, allocates: bool = True
+) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return a decorator that compiles a function for one signature, or loads it from the cache.
 
     The kernel releases the interpreter lock. If the cache is damaged or cannot be written, the
     kernel is compiled in memory. Local.
+
+    Without `allocates`, the kernel cannot create arrays, but counts no references either. Each
+    count is an atomic operation, which waits for all pending writes to memory.
     """
+    options = _OPTIONS | {"_nrt": allocates}
 
     def compile_or_load(function: Callable[..., Any]) -> Any:
         configured = numba.config.CACHE_DIR
@@ -41,12 +47,12 @@ def kernel(signature: Any) -> Callable[[Callable[..., Any]], Callable[..., Any]]
             folder = _cache_folder()
             folder.mkdir(exist_ok=True)
             numba.config.CACHE_DIR = str(folder)
-            return numba.njit(signature, cache=True, **_OPTIONS)(function)
+            return numba.njit(signature, cache=True, **options)(function)
         except Exception as error:  # unpickling a damaged file may raise any type
             log.info("%s is compiled without its cache: %r", function.__name__, error)
             if folder is not None:
                 shutil.rmtree(folder, ignore_errors=True)
-            return numba.njit(signature, **_OPTIONS)(function)
+            return numba.njit(signature, **options)(function)
         finally:
             numba.config.CACHE_DIR = configured
 

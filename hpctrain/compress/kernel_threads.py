@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate, chain, pairwise
 from typing import TypeVar
 
+import numpy as np
 import torch
 
 _Item = TypeVar("_Item")
@@ -62,6 +63,13 @@ def map_over_items(
         return [function(item) for item in own]
 
     return list(chain.from_iterable(map_over_ranges(map_range, sum(sizes), unit_elements=1)))
+
+
+def concatenate_parts(parts: Sequence[tuple[np.ndarray, ...]]) -> tuple[np.ndarray, ...]:
+    """Concatenate the first arrays of all parts, the second ones, and so on. Local."""
+    if len(parts) == 1:
+        return parts[0]
+    return tuple(np.concatenate(arrays) for arrays in zip(*parts, strict=True))
 
 
 @functools.cache

@@ -454,6 +454,7 @@ class FlatModel:
         grad = parameter.grad
         return grad is view or (
             grad is not None
+            and not grad.is_sparse
             and grad.data_ptr() == view.data_ptr()
             and (grad.shape, grad.stride()) == (view.shape, view.stride())
         )
@@ -468,9 +469,10 @@ class FlatModel:
         view = self._grad_views[parameter]
         if parameter.grad is None:
             view.zero_()
+        elif parameter.grad.is_sparse:
+            view.zero_().add_(parameter.grad.detach())
         else:
-            grad = parameter.grad.detach()
-            view.copy_(grad.to_dense() if grad.is_sparse else grad)
+            view.copy_(parameter.grad.detach())
         parameter.grad = view
 
     def collect_gradient(self, parameter: nn.Parameter) -> None:

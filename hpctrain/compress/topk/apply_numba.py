@@ -10,12 +10,11 @@ import numpy as np
 from numba import float32, float64, int64, types, uint64, void
 
 from hpctrain.compress.kernel_cache import inlined, kernel
-from hpctrain.compress.topk.select_numba import FLOATS, find_above
+from hpctrain.compress.topk.select_numba import FLOATS
 
 _INTEGERS = int64[::1]
-_MERGE_TILE = 4096
 _UPDATE_TILE = 512
-"""The numbers of elements that are made dense at a time, in the first-level cache."""
+"""The number of elements that are made dense at a time, in the first-level cache."""
 _MIN_NORMAL = np.finfo(np.float32).tiny
 
 
@@ -42,6 +41,22 @@ def _bisect(indices_K, low, high, index):  # type: ignore[no-untyped-def]
     return low
 
 
+@inlined
+def _merge_pair(keys, merged, first, middle, last):  # type: ignore[no-untyped-def]
+    """Merge the ascending keys [first, middle) and [middle, last), without a branch to predict."""
+    left = first
+    right = middle
+    while left < middle and right < last:
+        takes_right = uint64(keys[right] < keys[left])
+        merged[left + right - middle] = min(keys[left], keys[right])
+        right += takes_right
+        left += uint64(1) - takes_right
+    for rest in range(left, middle):
+        merged[rest + right - middle] = keys[rest]
+    for rest in range(right, last):
+        merged[rest] = keys[rest]
+
+
 @kernel(types.Tuple((_INTEGERS, FLOATS))(_INTEGERS, FLOATS, _INTEGERS, int64, int64))
 def merge_runs(indices_K, values_K, edges, start, stop):  # type: ignore[no-untyped-def]
     """Return the indices and values of the non-zero sums of the entries in [start, stop).
@@ -49,32 +64,40 @@ def merge_runs(indices_K, values_K, edges, start, stop):  # type: ignore[no-unty
     The indices ascend within each run of entries [edges[m], edges[m + 1]).
     """
     n_runs = len(edges) - 1
-    next_M = np.empty(n_runs, np.int64)
-    capacity = 0
+    firsts_M = np.empty(n_runs, np.uint64)
+    cuts = np.zeros(n_runs + 1, np.uint64)
     for run in range(n_runs):
-        next_M[run] = _bisect(indices_K, edges[run], edges[run + 1], start)
-        capacity += _bisect(indices_K, edges[run], edges[run + 1], stop) - next_M[run]
-    merged_indices = np.empty(capacity, np.int64)
-    merged_values = np.empty(capacity, np.float32)
+        first = _bisect(indices_K, edges[run], edges[run + 1], start)
+        firsts_M[run] = first
+        cuts[run + 1] = cuts[run] + uint64(_bisect(indices_K, first, edges[run + 1], stop) - first)
 
-    sums_T = np.zeros(_MERGE_TILE, np.float32)
-    offsets_T = np.empty(_MERGE_TILE + 1, np.uint32)
-    count = 0
-    for first in range(start, stop, _MERGE_TILE):
-        last = min(first + _MERGE_TILE, stop)
-        for run in range(n_runs):
-            entry = uint64(next_M[run])
-            end = uint64(edges[run + 1])
-            while entry < end and indices_K[entry] < last:
-                sums_T[uint64(indices_K[entry] - first)] += values_K[entry]
-                entry += uint64(1)
-            next_M[run] = entry
-        for hit in range(find_above(sums_T, 0, _MERGE_TILE, 0, offsets_T, 0)):
-            offset = offsets_T[hit]
-            merged_indices[uint64(count)] = first + offset
-            merged_values[uint64(count)] = sums_T[offset]
-            sums_T[offset] = 0.0
-            count += 1
+    # A key holds an index above its entry's number, so equal indices keep the senders' order.
+    keys = np.empty(cuts[n_runs], np.uint64)
+    for run in range(n_runs):
+        for i in range(cuts[run + 1] - cuts[run]):
+            entry = firsts_M[run] + i
+            keys[cuts[run] + i] = (uint64(indices_K[entry]) << uint64(32)) | entry
+    spare = np.empty(len(keys), np.uint64)
+    width = 1
+    while width < n_runs:
+        for run in range(0, n_runs, 2 * width):
+            middle = cuts[min(run + width, n_runs)]
+            _merge_pair(keys, spare, cuts[run], middle, cuts[min(run + 2 * width, n_runs)])
+        keys, spare = spare, keys
+        width *= 2
+
+    merged_indices = np.empty(len(keys), np.int64)
+    merged_values = np.empty(len(keys), np.float32)
+    count = uint64(0)
+    total = float32(0.0)
+    for at in range(len(keys)):
+        index = keys[at] >> uint64(32)
+        total += values_K[keys[at] & uint64(0xFFFFFFFF)]
+        if at + 1 == len(keys) or keys[at + 1] >> uint64(32) != index:
+            merged_indices[count] = index
+            merged_values[count] = total
+            count += uint64(total != 0.0)
+            total = float32(0.0)
     return merged_indices[:count], merged_values[:count]
 
 

@@ -26,7 +26,7 @@ from itertools import chain
 
 import numpy as np
 
-from hpctrain.compress.kernel_threads import map_over_ranges
+from hpctrain.compress.kernel_threads import concatenate_parts, map_over_ranges
 from hpctrain.compress.numba_fallback import TOPK, Kernel, choose_numba_or_numpy
 from hpctrain.compress.topk.accumulator_terms import AccumulatorTerms
 from hpctrain.compress.topk.selection_weights import SelectionWeights
@@ -174,12 +174,10 @@ class TopkSelector:
                     terms.compute(slice(start, stop), out=x_N[start:stop])
                 pieces += scan(start, stop)
 
-        indices, values, scores = zip(*pieces, strict=True)
-        values_K = np.concatenate(values)
+        indices_K, values_K, scores_K = concatenate_parts(pieces)
         # Every inf or NaN is a candidate, so this checks the whole vector.
         finite = bool(np.isfinite(values_K).all())
-        scores_K = np.concatenate(scores) if weights else None
-        return SparseEntries(np.concatenate(indices), values_K, finite, scores_K)
+        return SparseEntries(indices_K, values_K, finite, scores_K if weights else None)
 
     def _scan_with_numpy(
         self, x_N: np.ndarray, weights_N: np.ndarray | None, threshold: float, start: int, stop: int
@@ -196,10 +194,10 @@ def _threshold_sample_stride(n: int, k: int) -> int:
     """Return the stride of the sample that estimates the top-k threshold at the least cost.
 
     If h of the k largest elements are in the sample, the margin is 3 k / sqrt(h) candidates at
-    about 30 ns each, and the sample has h n / k elements at about 8 ns each. This h minimizes their
-    sum.
+    about 30 ns each, and the sample has h n / k elements at about 60 ns each. This h minimizes
+    their sum.
     """
-    cheapest_hits = (5.0 * k * k / max(n, 1)) ** (2 / 3)
+    cheapest_hits = (0.75 * k * k / max(n, 1)) ** (2 / 3)
     hits = min(max(cheapest_hits, 16.0), 1024.0)
     stride = max(1, int(k / hits))
     return stride | 1  # an even stride would miss columns of a matrix whose width is a power of two

@@ -24,7 +24,11 @@ if TYPE_CHECKING:
 MAGNITUDE_BITS = 0x7FFFFFFF
 WORD = 64
 """Elements that are compared at once, giving one bit each."""
-_TILE = 512
+LINE = 16
+"""Elements in a cache line."""
+AHEAD = 512
+"""The distance in elements at which a pass prefetches."""
+_TILE = 128
 """Elements that are accumulated before they are searched."""
 FLOATS = float32[::1]
 INDICES = uint32[::1]
@@ -40,6 +44,22 @@ def _floats_at(_context, address):  # type: ignore[no-untyped-def]
         return builder.inttoptr(args[0], context.get_value_type(signature.return_type))
 
     return types.CPointer(float32)(int64), generate
+
+
+@_intrinsic
+def prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
+    """Start to load an element into the cache. The index may lie outside the array."""
+
+    def generate(context, builder, signature, args):  # type: ignore[no-untyped-def]
+        data = context.make_array(signature.args[0])(context, builder, args[0]).data
+        address = builder.bitcast(builder.gep(data, [args[1]]), ir.IntType(8).as_pointer())
+        flags = [ir.IntType(32)(flag) for flag in (0, 3, 1)]  # for reading, to keep, as data
+        function_type = ir.FunctionType(ir.VoidType(), [arg.type for arg in (address, *flags)])
+        function = builder.module.declare_intrinsic("llvm.prefetch", [address.type], function_type)
+        builder.call(function, [address, *flags])
+        return context.get_dummy_value()
+
+    return types.void(FLOATS, int64), generate
 
 
 @_intrinsic
@@ -66,6 +86,13 @@ def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
         return builder.bitcast(builder.icmp_signed(">", magnitudes, limits), ir.IntType(WORD))
 
     return uint64(FLOATS, int64, int32), generate
+
+
+@inlined
+def _prefetch_ahead(x_N, first, length):  # type: ignore[no-untyped-def]
+    """Start to load a later tile, so that the memory stays busy while this one is computed."""
+    for offset in range(0, int64(length), LINE):
+        prefetch(x_N, int64(first) + offset + AHEAD)
 
 
 @inlined
@@ -99,24 +126,68 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
     return int64(end)
 
 
-_TERMS = types.Tuple((FLOATS, int64, int64[::1], types.UniTuple(FLOATS, 4), FLOATS))
+_NUMBERS = types.UniTuple(float32, 7)
+_TERMS = types.Tuple((FLOATS, int64, int64[::1], types.UniTuple(FLOATS, 4), _NUMBERS))
 _WEIGHTS = types.Tuple((FLOATS, int64[:, ::1], int64, int64, int64))
 _FOUND = types.Tuple((INDICES, FLOATS, FLOATS))
 # The kernel has one signature, so empty arrays stand for absent terms and weights.
 _NO_FLOATS = np.empty(0, np.float32)
-_NO_TERMS = (_NO_FLOATS, 0, np.empty(0, np.int64), (_NO_FLOATS,) * 4, np.zeros(7, np.float32))
+_NO_TERMS = (_NO_FLOATS, 0, np.empty(0, np.int64), (_NO_FLOATS,) * 4, (np.float32(0.0),) * 7)
 _NO_WEIGHTS = (_NO_FLOATS, np.empty((4, 0), np.int64), 0, 1, 1)
 
 
-@kernel(types.UniTuple(int64, 2)(FLOATS, _TERMS, _WEIGHTS, float32, int64, int64, FLOATS, _FOUND))
+@inlined
+def _accumulate_tile(x_N, terms, first, length, tile_T):  # type: ignore[no-untyped-def]
+    """Run `AccumulatorTerms.compute` on one tile, with the direction in `tile_T`.
+
+    Each term has its own loop. In a single loop, an absent vector would seem to overlap the others,
+    and the compiled code would fall back to scalar instructions.
+    """
+    part_N, part_start, peer_addresses, vectors, numbers = terms
+    params_N, velocity_N, next_velocity_N, residual_N = vectors
+    scale, clip, weight_decay, momentum, nesterov, lr, decay = numbers
+    in_part = first - uint64(part_start)
+
+    _prefetch_ahead(part_N, in_part, length)
+    for i in range(length):
+        tile_T[i] = part_N[in_part + i] * scale
+    for peer in range(len(peer_addresses)):
+        peer_grad_N = _floats_at(peer_addresses[peer])
+        for i in range(length):
+            tile_T[i] += peer_grad_N[first + i]
+    if clip != 1.0:
+        for i in range(length):
+            tile_T[i] *= clip
+    if len(params_N):
+        _prefetch_ahead(params_N, first, length)
+        for i in range(length):
+            tile_T[i] += weight_decay * params_N[first + i]
+    if len(velocity_N):
+        _prefetch_ahead(velocity_N, first, length)
+        _prefetch_ahead(next_velocity_N, first, length)
+        for i in range(length):
+            velocity = velocity_N[first + i] * momentum + tile_T[i]
+            next_velocity_N[first + i] = velocity
+            tile_T[i] = tile_T[i] + momentum * velocity if nesterov else velocity
+    _prefetch_ahead(x_N, first, length)
+    if len(residual_N):
+        _prefetch_ahead(residual_N, first, length)
+        for i in range(length):
+            x_N[first + i] = tile_T[i] * lr + decay * residual_N[first + i]
+    else:
+        for i in range(length):
+            x_N[first + i] = tile_T[i] * lr
+
+
+@kernel(
+    types.UniTuple(int64, 2)(FLOATS, _TERMS, _WEIGHTS, float32, int64, int64, FLOATS, _FOUND),
+    allocates=False,
+)
 def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  # type: ignore[no-untyped-def]
     """Run `add_and_find_above`, which has checked the lengths, until `found` is full.
 
     Returns the number of entries written, and the index of the first element not yet processed.
     """
-    part_N, part_start, peer_addresses, vectors, numbers = terms
-    params_N, velocity_N, next_velocity_N, residual_N = vectors
-    scale, clip, weight_decay, momentum, nesterov, lr, decay = numbers
     factors_F, matrices_4M, offset, block, stride = weights
     indices, values, scores = found
     limit = magnitude_bits(threshold)
@@ -126,9 +197,10 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
     matrix = 0
     row = 0
     column = 0
+    row_stop = start
     while start < stop and count + _TILE < len(indices):
         length = min(_TILE, stop - start)
-        if len(factors_F):
+        if len(factors_F) and start == row_stop:
             index = offset + start // block * stride + start % block
             while matrix + 1 < matrices_4M.shape[1] and matrices_4M[0, matrix + 1] <= index:
                 matrix += 1
@@ -138,30 +210,14 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
             width = matrices_4M[3, matrix]
             row = first_factor + index // width
             column = first_factor + height + index % width
+            row_stop = start + min(width - index % width, block - start % block)
+        if len(factors_F):
             # A tile lies within one row and one block, so that its factors are consecutive.
-            length = min(length, width - index % width)
-            length = min(length, block - start % block)
+            length = min(length, row_stop - start)
 
         first = uint64(start)
-        if len(part_N):  # `AccumulatorTerms.compute`, with the direction in `tile_T`
-            for i in range(uint64(length)):
-                tile_T[i] = part_N[uint64(start - part_start) + i] * scale
-            for peer in range(len(peer_addresses)):
-                peer_grad_N = _floats_at(peer_addresses[peer])
-                for i in range(uint64(length)):
-                    tile_T[i] += peer_grad_N[first + i]
-            for i in range(uint64(length)):
-                direction = tile_T[i] * clip
-                if len(params_N):
-                    direction += weight_decay * params_N[first + i]
-                if len(velocity_N):
-                    velocity = velocity_N[first + i] * momentum + direction
-                    next_velocity_N[first + i] = velocity
-                    direction = direction + momentum * velocity if nesterov else velocity
-                acc = direction * lr
-                if len(residual_N):
-                    acc += decay * residual_N[first + i]
-                x_N[first + i] = acc
+        if len(terms[0]):
+            _accumulate_tile(x_N, terms, first, uint64(length), tile_T)
         if len(factors_F):
             row_factor = factors_F[row]
             for i in range(uint64(length)):
@@ -175,6 +231,7 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
             indices[i] += start - place
             values[i] = x_N[indices[i]]
         start += length
+        column += length
         count = n_found
     return count, start
 
@@ -220,8 +277,8 @@ def add_and_find_above(
     tile_T = np.empty(_TILE, np.float32)
     for part_stop, summands in terms_by_stop.items():
         end = min(part_stop, stop)
-        # If more than one element in 64 is found, the kernel stops and continues with new buffers.
-        capacity = (end - start) // 64 + 2 * _TILE
+        # If more than one element in 32 is found, the kernel stops and continues with new buffers.
+        capacity = (end - start) // 32 + 2 * _TILE
         while start < end:
             indices = np.empty(capacity, np.uint32)
             values, scores = np.empty((2, capacity), np.float32)
@@ -241,7 +298,7 @@ def _split_terms(terms: AccumulatorTerms) -> dict[int, tuple[object, ...]]:
     """Return the kernel's `terms` for each contiguous part of the gradient, keyed by its end."""
     gradient = terms.gradient
     rule = terms.weight_decay, terms.momentum, terms.nesterov
-    numbers = np.array([gradient.scale, terms.clip, *rule, terms.lr, terms.decay], np.float32)
+    numbers = tuple(map(np.float32, (gradient.scale, terms.clip, *rule, terms.lr, terms.decay)))
     peer_addresses = np.array([peer_grad.ctypes.data for peer_grad in terms.peer_grads], np.int64)
     return {
         start + len(part_N): (part_N, start, peer_addresses, _list_vectors(terms), numbers)

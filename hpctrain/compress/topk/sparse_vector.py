@@ -11,13 +11,11 @@ from functools import partial
 
 import numpy as np
 
-from hpctrain.compress.kernel_threads import map_over_ranges
+from hpctrain.compress.kernel_threads import concatenate_parts, map_over_ranges
 from hpctrain.compress.numba_fallback import ChosenKernel
 
-ELEMENTS_PER_ENTRY = 16
+_ELEMENTS_PER_ENTRY = 16
 """Visiting one entry takes about as long as this many elements of a dense pass."""
-_MIN_MEAN_RUN = 4
-"""Entries whose ascending runs are shorter than this on average are sorted instead of merged."""
 
 
 @dataclass(frozen=True)
@@ -50,23 +48,23 @@ class SparseVector:
 
     def coalesce(self) -> SparseVector:
         """Return the same vector with ascending, distinct indices and without zeros."""
-        if self.kernel == "numpy":
+        fits_kernel = max(self.n, len(self.indices_K)) <= 1 << 32
+        if self.kernel == "numpy" or not fits_kernel:
             sums_N = np.zeros(self.n, np.float32)
             self.add_to(sums_N)
             indices_K = np.flatnonzero(sums_N != 0.0)
             return replace(self, indices_K=indices_K, values_K=sums_N.take(indices_K))
         from hpctrain.compress.topk.apply_numba import merge_runs
 
+        if len(self.indices_K) and self.indices_K.view(np.uint64).max() >= self.n:
+            raise IndexError("an index of a sparse message lies outside the vector")
         # The messages of the built-in collectives ascend, so there is at most one run for each.
         descents = np.flatnonzero(self.indices_K[1:] < self.indices_K[:-1]) + 1
-        if len(descents) * _MIN_MEAN_RUN > len(self.indices_K):
-            order_K = np.argsort(self.indices_K, kind="stable")
-            ordered = self.indices_K.take(order_K), self.values_K.take(order_K)
-            return SparseVector(self.n, *ordered, self.kernel).coalesce()
         edges = np.concatenate([[0], descents, [len(self.indices_K)]])
         merge = partial(merge_runs, self.indices_K, self.values_K, edges)
-        indices, values = zip(*map_over_ranges(merge, self.n, self._cost_per_element), strict=True)
-        return replace(self, indices_K=np.concatenate(indices), values_K=np.concatenate(values))
+        parts = map_over_ranges(merge, self.n, self._cost_per_element)
+        indices_K, values_K = concatenate_parts(parts)
+        return replace(self, indices_K=indices_K, values_K=values_K)
 
     def narrow(self, start: int, stop: int) -> SparseVector:
         """Return the elements [start, stop) of a coalesced vector."""
@@ -102,4 +100,4 @@ class SparseVector:
     @property
     def _cost_per_element(self) -> float:
         """The time of visiting all entries, relative to that of a dense pass."""
-        return ELEMENTS_PER_ENTRY * len(self.indices_K) / max(self.n, 1)
+        return _ELEMENTS_PER_ENTRY * len(self.indices_K) / max(self.n, 1)
