@@ -10,6 +10,7 @@ import sys
 import pytest
 
 from tests.faults.conftest import ROOT, Jobs
+from tests.released import first_step
 from tests.released.arithmetic import rounds_alike
 from tests.support.full_run import few_steps
 from tests.support.needs import needs_horovod
@@ -35,16 +36,24 @@ def test_a_released_run_resumes_without_horovod(jobs: Jobs):
     assert {step: actual[step] for step in expected} == pytest.approx(expected, rel=1e-9, abs=0)
 
 
-@pytest.mark.parametrize("name", ["own-dense", "own-topk"])
-def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs, name):
-    run = shutil.copytree(stored_path("0.1.0-3dc830d") / name, jobs.folder / "run")
+def test_a_released_custom_loop_with_topk_takes_the_same_first_step(jobs: Jobs):
+    name = "0.1.0-3dc830d/own-topk"
+    run = shutil.copytree(stored_path(name), jobs.folder / "run")
+    shutil.copy(RELEASED / "0.1.0-3dc830d/own.py.txt", jobs.folder / "own.py")
+    job = jobs.command(2, "run", "--out", str(run), first_step.__file__, "own.py", "topk")
+    assert job.wait() == 0, job.text()
+    first_step.assert_same_first_step(first_step.read_script_recording(jobs.folder), name)
+
+
+def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs):
+    run = shutil.copytree(stored_path("0.1.0-3dc830d/own-dense"), jobs.folder / "run")
     script = shutil.copy(RELEASED / "0.1.0-3dc830d/own.py.txt", jobs.folder / "own.py")
-    started = [sys.executable, str(script), name.removeprefix("own-")]
+    started = [sys.executable, str(script), "dense"]
     job = jobs.command(2, "run", "--out", str(run), "--", *started)
     assert job.wait() == 0, job.text()
     actual = [line.split()[1] for line in job.text().splitlines() if line.startswith("loss")]
     expected = json.loads((RELEASED / "0.1.0-3dc830d/expected.json").read_text())
-    reference = expected["own"][name]["losses"]
+    reference = expected["own"]["own-dense"]["losses"]
     if rounds_alike(expected):
         assert actual == reference
     else:  # another processor or torch

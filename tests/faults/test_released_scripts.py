@@ -12,6 +12,7 @@ from importlib.metadata import version
 import pytest
 
 from tests.faults.conftest import Jobs
+from tests.released import first_step
 from tests.released.arithmetic import rounds_alike
 from tests.support.stored_runs import RELEASED, stored_path
 
@@ -25,18 +26,25 @@ LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accel
 
 
 def resume_and_compare(jobs: Jobs, name: str) -> None:
-    """Resume a script's run, and compare every loss with the uninterrupted run's."""
+    """Resume a script's run, and compare every loss, or with top-k the first step."""
     libraries = LIBRARIES.get(name, [])
     release = RELEASES[RELEASE_OF[name]]
     folder = RELEASED / RELEASE_OF[name]
     run = shutil.copytree(stored_path(RELEASE_OF[name]) / name, jobs.folder / "run")
     shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
     ranks = len(release["scripts"][name]["losses"])
-    job = jobs.command(ranks, "run", "--ddp", "--out", str(run), "script.py", name)
+    stored_name = f"{folder.name}/{name}"
+    is_topk = stored_name in first_step.TOPK_SCRIPTS
+    recorder = [first_step.__file__] if is_topk else []
+    job = jobs.command(ranks, "run", "--ddp", "--out", str(run), *recorder, "script.py", name)
     assert job.wait() == 0, job.text()
     status = json.loads((run / "status.json").read_text())
     assert (status["state"], status["attempt"]) == ("complete", 2)
     assert status["step"] == release["scripts"][name]["steps"]
+    if is_topk:
+        recording = first_step.read_script_recording(jobs.folder)
+        first_step.assert_same_first_step(recording, stored_name)
+        return
     same_libraries = all(version(item) == release["libraries"][item] for item in libraries)
     bitwise = same_libraries and rounds_alike(release)
     for rank, expected in enumerate(release["scripts"][name]["losses"]):

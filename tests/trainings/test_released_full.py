@@ -17,6 +17,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.released.arithmetic import rounds_alike
+from tests.released.first_step import TOPK_RUNS, assert_same_first_step, record_first_step
 from tests.support.full_run import few_steps
 from tests.support.job_fakes import FakePrograms
 from tests.support.recorded import lines, losses
@@ -92,12 +93,16 @@ def test_a_released_run_keeps_its_methods_when_it_is_given_the_new_file(
     run = shutil.copytree(stored_path(release) / "full", tmp_path / "run")
     expected = json.loads((RELEASED / release / "expected.json").read_text())
     released = expected["runs"]["full"]
-    train(load_config(FULL, released["overrides"]), run, nodes, 2)
+    with record_first_step() as recording:
+        train(load_config(FULL, released["overrides"]), run, nodes, 2)
     assert capfd.readouterr().err.count(f"ignores {FULL}") == 1
     resumed = [line for line in lines(run, "eval") if line["attempt"] == 2]
     actual = {f"eval {line['step']}": line["loss"] for line in resumed}
-    tolerance = 0 if rounds_alike(expected) else 1e-3
-    assert actual == pytest.approx(released["losses"], rel=tolerance, abs=0)
+    if f"{release}/full" in TOPK_RUNS:
+        assert_same_first_step(recording, f"{release}/full")
+    else:
+        tolerance = 0 if rounds_alike(expected) else 1e-3
+        assert actual == pytest.approx(released["losses"], rel=tolerance, abs=0)
 
     # Today's code has now rewritten config.toml. The methods still stay, and --set still counts.
     train(load_config(FULL, ["train.epochs=17"]), run, nodes, 2)

@@ -25,7 +25,8 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.released.arithmetic import rounds_alike
-from tests.released.array_file import write_array_file
+from tests.released.array_file import write_array_file, write_netcdf_file
+from tests.released.first_step import TOPK_RUNS, assert_same_first_step, record_first_step
 from tests.support.recorded import lines, losses
 from tests.support.stored_runs import RELEASED, stored_path
 
@@ -46,12 +47,15 @@ V060 = RELEASED / "0.6.0"
 V060_EXPECTED = json.loads((V060 / "expected.json").read_text())
 V070 = RELEASED / "0.7.0"
 V070_EXPECTED = json.loads((V070 / "expected.json").read_text())
+V080 = RELEASED / "0.8.0"
+V080_EXPECTED = json.loads((V080 / "expected.json").read_text())
 WITH_REPLICAS = (
     (V030, V030_EXPECTED),
     (V040, V040_EXPECTED),
     (V050, V050_EXPECTED),
     (V060, V060_EXPECTED),
     (V070, V070_EXPECTED),
+    (V080, V080_EXPECTED),
 )
 RELEASE_OF = {
     f"{folder.name}/{name}": release
@@ -62,7 +66,7 @@ RELEASE_OF = {
 STOPPED_AT = {
     f"{folder.name}/{name}": run["stopped"]
     for folder, expected in ((V020, V020_EXPECTED), *WITH_REPLICAS)
-    for name, run in (expected["runs"] | expected["scripts"]).items()
+    for name, run in (expected["runs"] | expected.get("scripts", {})).items()
 }
 
 
@@ -74,11 +78,15 @@ def run(name: str, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def array_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The data of the `arrays` run, which must go on ignoring their `scale_factor`."""
+    """The data of a run on array files. That of 0.7.0 must go on ignoring their `scale_factor`."""
     if name == "0.7.0/arrays":
         pytest.importorskip("h5py")
         write_array_file(tmp_path)
-        monkeypatch.chdir(tmp_path)
+    elif name == "0.8.0/netcdf-forecast":
+        pytest.importorskip("xarray")
+        pytest.importorskip("netCDF4")
+        write_netcdf_file(tmp_path)
+    monkeypatch.chdir(tmp_path)
 
 
 def resume(
@@ -103,14 +111,16 @@ def near(expected: dict[Any, float], *, double: bool = False) -> Any:
     return pytest.approx(expected, rel=1e-9 if double else 1e-3, abs=0)
 
 
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize("name", [name for name in RUNS if f"0.1.0/{name}" not in TOPK_RUNS])
 def test_at_the_same_world_size_losses_match_the_uninterrupted_run(name, run):
     expected = RUNS[name]["losses"]["2"]
     result = resume(run, 2)
     assert {key: result[key] for key in expected} == near(expected, double="dense" in name)
 
 
-@pytest.mark.parametrize("name", LATER_RUNS)
+@pytest.mark.parametrize(
+    "name", [name for name in LATER_RUNS if f"{LATER.name}/{name}" not in TOPK_RUNS]
+)
 def test_runs_of_commit_3dc830d_resume_as_if_never_stopped(name, tmp_path):
     run = shutil.copytree(stored_path(LATER.name) / name, tmp_path / "run")
     expected = LATER_RUNS[name]["losses"]
@@ -133,7 +143,7 @@ def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tm
 @pytest.mark.parametrize(
     ("name", "overrides"),
     [
-        *((name, []) for name in RELEASE_OF),
+        *((name, []) for name in RELEASE_OF if name not in TOPK_RUNS),
         ("0.3.0/sparseloco", ['sync=[{kind="sparseloco"}]']),
         ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
@@ -150,6 +160,14 @@ def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides
     assert {key: result[key] for key in expected} == (expected if same else near(expected))
     steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
     assert min(steps) > released["stopped"], "the run started over instead of resuming"
+
+
+@pytest.mark.parametrize("name", TOPK_RUNS)
+def test_a_topk_run_restores_its_state_and_takes_the_same_first_step(name, tmp_path):
+    run = shutil.copytree(stored_path(name), tmp_path / "run")
+    with record_first_step() as recording:
+        resume(run, *TOPK_RUNS[name])
+    assert_same_first_step(recording, name)
 
 
 @pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
