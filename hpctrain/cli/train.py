@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -44,6 +45,7 @@ def train(
     Example: mpirun -n 4 hpctrain train my.toml --out runs/a
     """
     from hpctrain.config.loader import load_config
+    from hpctrain.control.memory_reuse import may_reuse_memory
     from hpctrain.units import parse_duration_option
 
     if walltime is not None:
@@ -58,6 +60,7 @@ def train(
     gc.enable()
 
     options = parse_start_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)
+    options = replace(options, reuse_memory=may_reuse_memory())
     loaded = load_config(config or _find_resumed_config(out, resume), set_ or [])
     unmute_output()
     raise typer.Exit(train_and_get_exit_code(loaded, options))

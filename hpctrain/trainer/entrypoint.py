@@ -10,6 +10,7 @@ from shlex import quote
 from typing import Any, TypeVar
 
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
+from hpctrain.control.memory_reuse import start_reusing_memory
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
@@ -170,6 +171,9 @@ def run_training(
             save_hf_files(folder, ctx.flat.module, ctx.config.data, clock.step)
         logger.load_totals_before_resume(clock)
         first_step = clock.step
+        # This comes after loading, so the memory that only the loading needed has been returned.
+        if options.reuse_memory and ctx.device.type == "cpu":
+            trainer.heap_trimmer = start_reusing_memory()
         stop_reason = trainer.train()
         if ctx.comm.rank == 0 and folder and clock.step > first_step:
             for text in find_changed_data_files(ctx.config, folder / "env.json"):

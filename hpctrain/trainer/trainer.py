@@ -8,6 +8,7 @@ from contextlib import contextmanager
 
 from hpctrain.batch.policy import Decision
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
+from hpctrain.control.memory_reuse import HeapTrimmer
 from hpctrain.data.loading.loader import RankBatch
 from hpctrain.errors import NonFinite
 from hpctrain.models.training_modes import modes_state_dict
@@ -26,6 +27,7 @@ class Trainer:
 
     def __init__(self, ctx: TrainingContext) -> None:
         self.ctx = ctx
+        self.heap_trimmer: HeapTrimmer | None = None
         self.evaluator = Evaluator(ctx)
         self.step_runner = make_step_runner(ctx)
         self.checkpoint_config_toml = ""
@@ -77,6 +79,8 @@ class Trainer:
                     self._save_final_checkpoint(stopped=False)
                     return None
 
+            if self.heap_trimmer:
+                self.heap_trimmer.trim_if_grown()
             profiler.begin_batch()
             if ctx.anomalies:
                 ctx.anomalies.begin_own_work()

@@ -77,6 +77,8 @@ class TrainCommandOptions:
     """Build all components, but lock no folder and write no file."""
     checkpoint: Path | None = None
     """The checkpoint that the caller of a dry run will load, for which the model is built."""
+    reuse_memory: bool = False
+    """Let a CPU run keep freed memory for its next steps. This affects the whole process."""
 
 
 @dataclass(frozen=True)
