@@ -15,8 +15,10 @@ import sys
 import tempfile
 import threading
 import warnings
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Mapping
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -46,8 +48,22 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    if config.option.durations is not None:
+        print_time_by_file(terminalreporter)
     if (seed := config.getoption("shuffle", None)) is not None:
         terminalreporter.write_line(f"order of the tests: --shuffle={seed}")
+
+
+def print_time_by_file(terminalreporter) -> None:
+    """Print each file's seconds, with its fixtures and summed over workers, from one second up."""
+    seconds: Counter[str] = Counter()
+    for report in chain.from_iterable(terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            seconds[report.fspath] += report.duration
+    terminalreporter.section(f"time by file, {seconds.total():.0f} s in all")
+    for path, total in seconds.most_common():
+        if total >= 1.0:
+            terminalreporter.write_line(f"{total:7.1f} s  {path}")
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

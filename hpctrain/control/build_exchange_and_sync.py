@@ -14,12 +14,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.control.build_optimizer import build_optimizer
 from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
-from hpctrain.exchange.base import Exchange
+from hpctrain.exchange.base import Exchange, adopt_exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.loss import per_sample_loss
@@ -102,7 +101,7 @@ def build_exchange_and_optimizer(
             # only its replica's communicator.
             register_horovod_process_sets(comm, horovod_groups, run.watchdog.warn_s)
         # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
-        exchange = alias_exchange_names(run.exchange.build(context))
+        exchange = adopt_exchange(run.exchange.build(context))
 
     optimizer = build_optimizer(run, flat, exchange)
     optimizer.distribute_work(replicas.replica_comm)

@@ -70,10 +70,9 @@ def _build_sparse_adamw(config: AdamW, flat: FlatModel, exchange: TopkExchange) 
 
 def _build_dense_optimizer(run: Run, flat: FlatModel, exchange: Exchange) -> Optimizer:
     optimizer = run.optimiser.build(flat, exchange.shard)
-    if isinstance(exchange, Exchange):  # a user's class may have another base
-        exchange.enable_adam_rule(optimizer.first_moments())
-        proxy = weakref.proxy(optimizer)  # a cycle would keep a finished run's memory
-        optimizer.around_update = partial(_paying_overdue_momentum, exchange, proxy, flat)
+    exchange.enable_adam_rule(optimizer.first_moments())
+    proxy = weakref.proxy(optimizer)  # a cycle would keep a finished run's memory
+    optimizer.around_update = partial(_paying_overdue_momentum, exchange, proxy, flat)
     return optimizer
 
 

@@ -6,9 +6,13 @@ A new exchange subclasses it, and has its configuration class in `config.py`.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, cast
 
-from hpctrain.compat.renamed_methods import RENAMED_IN_EXCHANGES, AcceptsReleasedNames
+from hpctrain.compat.renamed_methods import (
+    RENAMED_IN_EXCHANGES,
+    AcceptsReleasedNames,
+    alias_exchange_names,
+)
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
@@ -225,10 +229,27 @@ class Exchange(AcceptsReleasedNames):
             )
 
 
+def adopt_exchange(built: object) -> Exchange:
+    """Return what a configuration has built, with the members that callers expect. Local.
+
+    A user's exchange need not derive from `Exchange`. It then declines top-k's optional features.
+    """
+    alias_exchange_names(built)
+    if not isinstance(built, Exchange):
+        defaults = Exchange()
+        attributes = ("always_has_residual", "adam_rule", "parameter_without_adam")
+        missing = [name for name in attributes if not hasattr(built, name)]
+        for name in (*missing, "enable_adam_rule", "borrow_gradient"):
+            if hasattr(built, "__dict__"):
+                vars(built)[name] = getattr(defaults, name)
+            else:  # the class has slots
+                setattr(type(built), name, getattr(defaults, name))
+    return cast("Exchange", built)
+
+
 def has_residual(exchange: Exchange) -> bool:
     """Return True if the exchange carries an error-feedback residual between steps. Local."""
-    # A user's exchange need not derive from `Exchange`, so the attribute may be missing.
-    if getattr(exchange, "always_has_residual", False):
+    if exchange.always_has_residual:
         return True
     # A residual is the state that is saved as pieces of the flat vector.
     return any(placed.pieces for placed in exchange.state().tensors.values())

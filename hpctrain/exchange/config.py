@@ -437,9 +437,9 @@ class TopkSettings(Scoped):
     xi_every: int = Field(default=0, ge=0)
     """Interval in steps for measuring the convergence assumption of Alistarh et al.; 0 = never."""
     kernel: Literal["auto", "numpy", "numba"] = "auto"
-    """The implementation of top-k selection on CPUs. Both implementations give the same result, and
-    "numba" is faster. "auto" uses numba for 262,144 or more elements, and warns if numba is
-    unavailable.
+    """The implementation of top-k's selection and update on CPUs. Both give the same result, and
+    "numba" is faster. "auto" uses numba for a model of 262,144 or more parameters, and warns if
+    numba is unavailable.
     """
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""

@@ -4,7 +4,8 @@ The parameters become views of `params_P`, and their `.grad` tensors views of `g
 backward pass accumulates into the vector in place, a gradient exchange sends contiguous slices of
 it, and an optimizer updates it in one fused call, all without copies. The order is that of
 `named_parameters()`, unless an exchange places some parameters last. A tied parameter appears once,
-under its first name. Names do not include the prefix that `torch.compile` adds.
+under its first name. Names do not include the prefix that `torch.compile` adds. On a CPU, the
+built-in trainer may leave large gradients to autograd instead (`autograd_gradients.py`).
 
 `torch.compile` generates faster code for a parameter that is aligned to 16 bytes, and reuses it for
 all equal layers, whatever their alignment. On a GPU that crashes or gives wrong results. It decides

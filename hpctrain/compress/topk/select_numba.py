@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 MAGNITUDE_BITS = 0x7FFFFFFF
 WORD = 64
 """Elements that are compared at once, giving one bit each."""
-LINE = 16
+_LINE = 16
 """Elements in a cache line."""
-AHEAD = 512
+_AHEAD = 512
 """The distance in elements at which a pass prefetches."""
 _TILE = 128
 """Elements that are accumulated before they are searched."""
@@ -47,7 +47,7 @@ def _floats_at(_context, address):  # type: ignore[no-untyped-def]
 
 
 @_intrinsic
-def prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
+def _prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
     """Start to load an element into the cache. The index may lie outside the array."""
 
     def generate(context, builder, signature, args):  # type: ignore[no-untyped-def]
@@ -91,8 +91,8 @@ def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
 @inlined
 def _prefetch_ahead(x_N, first, length):  # type: ignore[no-untyped-def]
     """Start to load a later tile, so that the memory stays busy while this one is computed."""
-    for offset in range(0, int64(length), LINE):
-        prefetch(x_N, int64(first) + offset + AHEAD)
+    for offset in range(0, int64(length), _LINE):
+        _prefetch(x_N, int64(first) + offset + _AHEAD)
 
 
 @inlined

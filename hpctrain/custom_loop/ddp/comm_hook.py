@@ -113,7 +113,7 @@ class DdpGradientReducer(LoopExchange):
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._pool.replica_group = script_groups.find(torch_ranks)
         self._build_exchange(flat, torch_ranks=torch_ranks, script_groups=script_groups)
-        if self._adam_rule:
+        if self.exchange.adam_rule:
             hooks.match_state_strides()
         self._is_local = config.scope == "rank"
         self._buckets: list[tuple[GradBucket, torch.futures.Future[Tensor]]] = []

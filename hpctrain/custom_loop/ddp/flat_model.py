@@ -65,9 +65,7 @@ class DdpFlatModel(FlatModel):
         position = self.positions[parameter]
         target_N = self.grads_P[self.slices[position]]
         self._lent.pop(parameter, None)
-        if isinstance(exchange, Exchange) and exchange.borrow_gradient(
-            position, gradient_N, factor
-        ):
+        if exchange.borrow_gradient(position, gradient_N, factor):
             self._lent[parameter] = gradient_N
         elif gradient_N.dtype == self.dtype:
             torch.mul(gradient_N, factor, out=target_N)

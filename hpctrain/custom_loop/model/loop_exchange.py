@@ -16,14 +16,13 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
-from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Dense, ExchangeConfig
-from hpctrain.exchange.base import Exchange, has_residual
+from hpctrain.exchange.base import Exchange, adopt_exchange, has_residual
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
@@ -40,7 +39,6 @@ from hpctrain.transport.tensor_collectives import LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.exchange.residual_clipping import CustomLoopResidualClipping
-    from hpctrain.exchange.topk.adam_rule import AdamRule
     from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _LOSS_SCALE_KEY = "scaled"
@@ -179,11 +177,6 @@ class LoopExchange:
             return cast("ExchangeConfig", self._config.for_bfloat16_model())
         return self._config
 
-    @property
-    def _adam_rule(self) -> AdamRule | None:
-        # A user-defined exchange need not derive from `Exchange`, and may lack the attribute.
-        return getattr(self.exchange, "adam_rule", None)
-
     def step_metrics(self) -> dict[str, Any]:
         """Return statistics of the gradient communication, for the metrics file. Local."""
         return dict(self.exchange.metrics_to_log())
@@ -274,11 +267,11 @@ class LoopExchange:
                 scopes=self._scopes,
             )
             self._bucket_sizing = context.bucket_sizing
-            self.exchange: Exchange = alias_exchange_names(self._effective_config.build(context))
+            self.exchange: Exchange = adopt_exchange(self._effective_config.build(context))
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
-        if self._may_use_adam_rule and isinstance(self.exchange, Exchange):
+        if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
-            self._may_use_adam_rule = self._adam_rule is not None
+            self._may_use_adam_rule = self.exchange.adam_rule is not None
             rank_in_job = self._scopes.rank if self._scopes else self.comm.rank
             self._checks_momentum = rank_in_job == 0
         self._described_allreduce: str = self.comm.algorithm
@@ -321,8 +314,8 @@ class LoopExchange:
         if scale != self._residual_scale:
             self._rollback.rescale(scale / self._residual_scale)
             self._residual_scale = scale
-        if self._adam_rule:
-            self._adam_rule.loss_scale = scale
+        if self.exchange.adam_rule:
+            self.exchange.adam_rule.loss_scale = scale
             # Top-k corrects Adam's momentum from `.grad`, so the script's own step hooks, which may
             # clip or zero `.grad`, must run first.
             self._update_hooks.runs_innermost = True
@@ -381,7 +374,7 @@ class LoopExchange:
                     warn_user(f"warning: {warning}")
 
     def _pay_overdue_momentum(self, step: OptimizerStep) -> None:
-        rule = self._adam_rule
+        rule = self.exchange.adam_rule
         if rule is None:
             return
         payment = rule.paying_overdue_momentum(
@@ -447,5 +440,5 @@ class LoopExchange:
         self._rollback = ResidualRollback(self.exchange, self.flat.slices)
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
-        self._may_use_adam_rule = self._adam_rule is not None
+        self._may_use_adam_rule = self.exchange.adam_rule is not None
         self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

@@ -3,11 +3,11 @@
 Each of the M nodes runs Algorithm 1 of Alistarh et al. 2018 (arXiv 1809.10505). With d_m the update
 direction of node m, which is its gradient under plain SGD:
 
-    acc_m      <- residual_m + lr * d_m     ErrorFeedback.compute_accumulator_block
+    acc_m      <- residual_m + lr * d_m     AccumulatorTerms.compute
     sent_m     <- TopK(acc_m)               TopkSelector.select_topk
     residual_m <- acc_m - sent_m            ErrorFeedback.subtract_sent_values
     update     <- sum over m of sent_m      SparseCollective.exchange gathers the terms
-    w          <- w - update                SummedUpdateWriter.write_sparse_values
+    w          <- w - update                UpdateWriter.write_sparse
 
 The residual is the paper's error. The paper takes the mean over the nodes; here the sum is right,
 because the gradient is already divided by the global batch size.
@@ -19,7 +19,8 @@ them. TopK keeps k = density * n of the n elements of each shard. 1-D and small 
 all-reduced densely. Dense sums within nodes and a sparse exchange between them were proposed for
 GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
 
-    topk_exchange.py              `TopkExchange`, which runs a step; start here
+    topk_exchange.py              `TopkExchange`, which runs a step's four stages; start here
+    node_sum.py                   the dense sum inside a node
     gradient_shards.py            which rank compresses which shard, in which memory
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
     sparse_collective.py          the base class of the sparse collectives
@@ -31,10 +32,11 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change for Adam
     dense_sums_gpu.py             the sums over NCCL
-    update_writer.py              subtracts the received elements from the weights
+    update_writer.py              applies the received elements
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping
     compress/topk/select.py            the selection (on GPUs, select_gpu.py)
     compress/topk/sparse_codec.py      the wire format
+    optimizer/sparse_adamw.py          AdamW on the received elements, on CPUs
 
 A name's suffix gives its length: _P all parameters, _N a shard or bucket, _K the selected elements.
 

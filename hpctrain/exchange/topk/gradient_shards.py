@@ -23,7 +23,7 @@ import numpy as np
 import torch
 
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, alias_renamed_methods
-from hpctrain.compress.numba_fallback import TOPK_STEP, choose_numba_or_numpy
+from hpctrain.compress.numba_fallback import TOPK, TOPK_STEP, ChosenKernel, choose_numba_or_numpy
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback, numpy_to_device
@@ -66,6 +66,7 @@ denominator of the constant xi (`convergence_monitor.py`), and the gradient's sq
 _PROPOSED_K_COLUMN = 2
 _GRAD_SQ_COLUMN = 5
 
+_MIN_ELEMENTS_TO_ACCUMULATE_WITH_NUMBA = 1 << 20
 _FLOAT32_BYTES = 4
 _FLOAT64_BYTES = 8
 _CACHE_LINE_BYTES = 64
@@ -386,9 +387,7 @@ class TopkGradientShards:
             context.flat.place_gradients(torch.from_numpy(own_gradient_P), is_zero=True)
 
         max_numel = max((layout.numel for layout in all_layouts), default=0)
-        requested = config.kernel if self._on_host else "numpy"  # compile no unused kernel
-        kernel = choose_numba_or_numpy(TOPK_STEP, context.flat.n_params, requested)
-        self.selector = TopkSelector(max(max_numel, 1), kernel=kernel)
+        self.selector = TopkSelector(max(max_numel, 1), kernel=self._choose_kernel())
         self.by_bucket: list[list[GradientShard]] = []
         """All shards of each bucket, since every rank applies the results of every shard."""
         self.local: list[GradientShard | None] = []
@@ -688,6 +687,18 @@ class TopkGradientShards:
         self._gradients = []
         self._stats = []
         self.memory.close()
+
+    def _choose_kernel(self) -> ChosenKernel:
+        """Choose between numba and NumPy for the selection and the update, and load the kernels."""
+        if not self._on_host:
+            return "numpy"  # compile no unused kernel
+        n = self._flat.n_params
+        if self.groups.count > 1:
+            return choose_numba_or_numpy(TOPK_STEP, n, self._config.kernel)
+        # A single group only accumulates, which gains less, and never insists on numba.
+        if self._config.kernel == "numpy" or n < _MIN_ELEMENTS_TO_ACCUMULATE_WITH_NUMBA:
+            return "numpy"
+        return choose_numba_or_numpy(TOPK, n)
 
     def _plan_layouts(
         self, buckets: Sequence[GradientBucket], offset: int
