@@ -68,7 +68,11 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
         reducer = residual
     else:
         reducer = context.make_reducer(
-            config.dense_backend, config.wire_dtype, names, scatter=scatter
+            config.dense_backend,
+            config.wire_dtype,
+            names,
+            scatter=scatter,
+            gradient_bytes=flat.grads_P.nbytes,
         )
 
     averages = False

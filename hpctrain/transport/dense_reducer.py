@@ -30,6 +30,7 @@ def make_dense_reducer(
     abort_s: float | None = None,
     *,
     scatter: bool = False,
+    gradient_bytes: int = 0,
     torch_ranks: Sequence[int] | None = None,
     script_groups: ScriptProcessGroups | None = None,
 ) -> DenseReducer | None:
@@ -47,6 +48,7 @@ def make_dense_reducer(
         abort_s: Timeout of an NCCL collective; None means no timeout.
         scatter: Reduce-scatter instead of all-reduce; `all_gather` later distributes the updated
             shards. Horovod does not support this, so MPI takes its place.
+        gradient_bytes: The size of all buckets together. Horovod polls less often if it is large.
         torch_ranks: The ranks of `comm` in the script's torch.distributed, if NCCL is to use that.
         script_groups: The process groups for these ranks; see `NcclReducer`.
 
@@ -84,7 +86,12 @@ def make_dense_reducer(
         from hpctrain.transport.horovod_reducer import HorovodReducer
 
         return HorovodReducer(
-            comm, names=names, wire_dtype=wire, stall_check_s=stall_check_s, device=device
+            comm,
+            names=names,
+            wire_dtype=wire,
+            stall_check_s=stall_check_s,
+            device=device,
+            gradient_bytes=gradient_bytes,
         )
 
     from hpctrain.transport.mpi_reducer import MpiReducer

@@ -8,6 +8,10 @@ selected one. On GPUs it calls NCCL, which chooses its own algorithm.
 Tensor fusion joins the buckets that happen to be ready together, which changes the order of the
 additions. With it, equal inputs gave several bit patterns at 3 ranks.
 
+Horovod's thread negotiates once in every cycle, even if no bucket is ready, and spins in MPI until
+the other ranks' threads join in. On CPUs, that takes a core from the model. So a large gradient,
+whose step is long anyway, gets a long cycle (`choose_long_cycle_s`).
+
 All reducers of a process share one Horovod runtime. A reducer that finds Horovod not running starts
 it on its own ranks only. So each node or group of a job has a Horovod of its own, whose polling
 never crosses the slow links. On a single node, where polling is cheap and Horovod may be unable to
@@ -51,7 +55,12 @@ freezes, starting an all-reduce blocks while holding the GIL, and the watchdog c
 """
 _CYCLE_MS = "0.1"
 """Horovod's polling interval on a single node; its default of 1 ms exceeds a small step."""
+_LONG_CYCLE_FROM_BYTES = 32 << 20
+_MAX_CYCLE_S = 0.02
+_SUM_BYTES_PER_S = 5e9
+"""An optimistic rate at which Horovod's single thread sums a gradient."""
 _POLL_S = 5e-5
+_POLLS_PER_LONG_CYCLE = 20
 _MAX_VERSION_BYTES = 8192
 """MPI_MAX_LIBRARY_VERSION_STRING of MPICH, which exceeds that of Open MPI."""
 _CPU = torch.device("cpu")
@@ -71,9 +80,21 @@ class _HorovodState:
     """True if process sets can be added at run time."""
     can_restart = True
     """False if a cycle time was given; see `_shutdown_horovod_if_unused`."""
+    long_cycle_s = 0.0
+    """The cycle time if `choose_long_cycle_s` determined it, or else 0."""
     open_reducers = 0
     next_id = 0
     """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
+
+
+def choose_long_cycle_s(gradient_bytes: int, device: torch.device) -> float:
+    """Return Horovod's cycle time for a large gradient on CPUs, and 0 for any other. Local, pure.
+
+    The last bucket of a step waits for the next cycle, so a cycle is no longer than the sum itself.
+    """
+    if device.type != "cpu" or gradient_bytes < _LONG_CYCLE_FROM_BYTES:
+        return 0.0
+    return min(gradient_bytes / _SUM_BYTES_PER_S, _MAX_CYCLE_S)
 
 
 class _HorovodSumHandle:
@@ -100,8 +121,9 @@ class _HorovodSumHandle:
 
     def wait(self) -> None:
         # synchronize() spins, and would take the core from the thread that it waits for.
+        pause_s = max(_POLL_S, _HorovodState.long_cycle_s / _POLLS_PER_LONG_CYCLE)
         while not self.test():
-            time.sleep(_POLL_S)
+            time.sleep(pause_s)
 
 
 class HorovodReducer:
@@ -109,7 +131,7 @@ class HorovodReducer:
 
     Implements `BucketwiseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are
     sent as bytes over MPI and Horovod is not started. MPI also serves if another exchange keeps
-    Horovod running on fewer ranks.
+    Horovod running on fewer ranks, or if a long cycle keeps it from restarting on these ranks.
 
     Args:
         comm: The participating ranks: a process set, or all ranks of this Horovod.
@@ -118,6 +140,7 @@ class HorovodReducer:
             at each step of the ring) or "bfloat16".
         stall_check_s: Horovod warns after waiting this long for a rank; None disables it.
         device: The device of the buckets.
+        gradient_bytes: The size of all buckets together, for `choose_long_cycle_s`.
 
     Raises:
         BackendError: Horovod is missing or incompatible, was built without CUDA and gets GPU
@@ -135,6 +158,7 @@ class HorovodReducer:
         wire_dtype: WireDtype = "native",
         stall_check_s: float | None = 60.0,
         device: torch.device = _CPU,
+        gradient_bytes: int = 0,
     ) -> None:
         self._fallback: MpiReducer | None = None
         self._awaited_index = -1
@@ -171,13 +195,20 @@ class HorovodReducer:
             self._fall_back_to_mpi(comm, names, wire_dtype, "Horovod runs on fewer ranks")
             return
 
+        ranks = tuple(sorted(world_ranks))
+        has_long_cycle = _HorovodState.long_cycle_s > 0
+        is_tied_elsewhere = has_long_cycle and _find_process_set(self._hvd, ranks) is None
+        if any(comm.allgather_json(is_tied_elsewhere)):
+            self._fall_back_to_mpi(comm, names, wire_dtype, "Horovod runs on other ranks")
+            return
+
         # The ranks may have built different numbers of reducers, but need the same tensor names.
         self._id = max(next_ids)
         _HorovodState.next_id = self._id + 1
 
-        ranks = tuple(sorted(world_ranks))
         if not self._hvd.is_initialized():
-            _init_horovod(self._hvd, ranks, [], stall_check_s)
+            long_cycle_s = choose_long_cycle_s(gradient_bytes, device)
+            _init_horovod(self._hvd, ranks, [], stall_check_s, long_cycle_s)
         self._process_set = _find_process_set(self._hvd, ranks)
         if self._process_set is None:
             raise BackendError(
@@ -366,7 +397,11 @@ def _require_thread_support(comm: Communicator) -> None:
 
 
 def _init_horovod(
-    hvd: ModuleType, ranks: _Ranks, sets: Sequence[_Ranks], stall_check_s: float | None
+    hvd: ModuleType,
+    ranks: _Ranks,
+    sets: Sequence[_Ranks],
+    stall_check_s: float | None,
+    long_cycle_s: float = 0.0,
 ) -> None:
     """Start Horovod on these ranks, with these process sets. Collective over `ranks`."""
     world = _world_comm()
@@ -380,6 +415,9 @@ def _init_horovod(
         os.environ["HOROVOD_STALL_CHECK_DISABLE"] = "0"
         os.environ["HOROVOD_STALL_CHECK_TIME_SECONDS"] = str(max(1, round(stall_check_s)))
     os.environ["HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"] = "0"  # the watchdog ends a run that hangs
+    if long_cycle_s and _CYCLE_ENV not in os.environ:
+        os.environ[_CYCLE_ENV] = f"{long_cycle_s * 1000:.0f}"
+        _HorovodState.long_cycle_s = long_cycle_s
     if is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
         os.environ.setdefault(_CYCLE_ENV, _CYCLE_MS)
     _HorovodState.can_restart = _CYCLE_ENV not in os.environ
