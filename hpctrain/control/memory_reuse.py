@@ -18,12 +18,13 @@ from hpctrain.errors import UsageError
 REUSE_MEMORY_ENV = "HPCTRAIN_REUSE_MEMORY"
 
 # The parameters of `mallopt`, from malloc.h.
+_M_MXFAST = 1
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_MMAP_MAX = -4
 
 _NEVER = -1
-_REUSE_SETTINGS = {_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: _NEVER}
+_REUSE_SETTINGS = {_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: _NEVER, _M_MXFAST: 0}
 _USUAL_SETTINGS = {_M_MMAP_MAX: 65536, _M_MMAP_THRESHOLD: 32 * 2**20, _M_TRIM_THRESHOLD: 64 * 2**20}
 """glibc stops adapting its thresholds after a `mallopt`. These are the highest that it chooses."""
 _GROWTH_SHARE = 0.03

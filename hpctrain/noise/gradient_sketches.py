@@ -17,6 +17,8 @@ Farach-Colton 2002 (its buckets; here a position's bucket is fixed and only the 
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from hashlib import blake2b
 
 import numpy as np
@@ -24,6 +26,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from hpctrain.compress.kernel_threads import map_over_ranges
+from hpctrain.compress.numba_fallback import numba_import_error
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from hpctrain.noise.seeded_draws import draw_once_per_seed
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -37,6 +41,7 @@ _CHUNK = 64 * SKETCH_SIZE
 """Number of consecutive gradient elements that share one offset into the pool of signs."""
 _CHUNKS_PER_KERNEL = 64
 """Number of chunks that are processed together on a GPU: 16 MiB."""
+_MIN_NUMBA_ELEMENTS = 8 * _CHUNK
 _PARAMETER_STRIDE = _CHUNK << 32
 """The distance between the start indices of two parameters, so large that they share no chunk."""
 _HEADER_SIZE = 3
@@ -95,18 +100,18 @@ class GradientRandomProjection:
         # The chunks in [first_chunk, stop_chunk) lie wholly within the slice.
         first_chunk = _count_chunks(start)
         stop_chunk = stop // _CHUNK
-        if not part_N.is_cuda:
-            self._project_on_cpu(start, part_N.detach().numpy())
-        elif first_chunk < stop_chunk:
-            # Launching a kernel is costly, so a GPU projects whole chunks together.
+        if part_N.is_cuda:  # launching a kernel is costly, so a GPU projects whole chunks together
+            project, project_chunks = self._project_chunk_by_chunk, self._project_full_chunks
+        else:
+            project, project_chunks = self._project_with_numpy, self._project_with_numba
+        if first_chunk < stop_chunk and (part_N.is_cuda or _can_use_numba(part_N)):
             head_stop = first_chunk * _CHUNK - start
             tail_start = stop_chunk * _CHUNK - start
-            self._project_chunk_by_chunk(start, part_N[:head_stop])
-            chunks_KC = part_N[head_stop:tail_start].view(-1, _CHUNK)
-            self._project_full_chunks(first_chunk, chunks_KC)
-            self._project_chunk_by_chunk(start + tail_start, part_N[tail_start:])
+            project(start, part_N[:head_stop])
+            project_chunks(first_chunk, part_N[head_stop:tail_start].view(-1, _CHUNK))
+            project(start + tail_start, part_N[tail_start:])
         else:
-            self._project_chunk_by_chunk(start, part_N)
+            project(start, part_N)
 
     def _begin_sums(self, part_N: Tensor) -> Tensor:
         """Return the sketch so far, after creating it and the signs on the gradient's device."""
@@ -121,11 +126,29 @@ class GradientRandomProjection:
                 self._signs = _upload(torch.cat([self._signs, -self._signs]), part_N.device)
         return self.sums_M
 
-    def _project_on_cpu(self, start: int, values_N: np.ndarray) -> None:
+    def _project_with_numba(self, first: int, chunks_KC: Tensor) -> None:
+        """Add K whole chunks, from number `first`, to the random projection in all threads."""
+        from hpctrain.noise.sketch_numba import add_signed_rows
+
+        assert self.sums_M is not None
+        count = len(chunks_KC)
+        draws = [self._random_sign_and_offset(chunk) for chunk in range(first, first + count)]
+        signs_K, shifts_K = np.array(draws, np.int64).T.copy()
+        chunks_KRM = chunks_KC.detach().numpy().reshape(count, -1, SKETCH_SIZE)
+        sums_KM = np.zeros((count, SKETCH_SIZE), np.float32)
+        add_rows = partial(add_signed_rows, chunks_KRM, self._signs.numpy(), shifts_K, sums_KM)
+        map_over_ranges(add_rows, count, _CHUNK)
+        sums_M = self.sums_M.numpy()
+        with np.errstate(all="ignore"):  # the exchange reports inf and NaN
+            for signed_M in sums_KM * signs_K[:, None]:
+                sums_M += signed_M
+
+    def _project_with_numpy(self, start: int, part_N: Tensor) -> None:
         """Add a gradient slice to the random projection, reading it once."""
         assert self.sums_M is not None
         sums_M = self.sums_M.numpy()
         pool = self._signs.numpy()
+        values_N = part_N.detach().numpy()
         done = 0
         while done < len(values_N):
             chunk, offset = divmod(start + done, _CHUNK)
@@ -207,6 +230,13 @@ class GradientRandomProjection:
         """Return the gradient's random projection as an (m,) float64 NumPy array. Local."""
         assert self.sums_M is not None, "no part was added"
         return self.sums_M.cpu().numpy()
+
+
+def _can_use_numba(part_N: Tensor) -> bool:
+    """Return True if the kernel fits and numba is loaded, which a sketch alone is not worth."""
+    fits = part_N.dtype == torch.float32 and part_N.is_contiguous()
+    is_worthwhile = len(part_N) >= _MIN_NUMBA_ELEMENTS and "numba" in sys.modules
+    return fits and is_worthwhile and not numba_import_error("hpctrain.noise.sketch_numba")
 
 
 def _count_chunks(n_elements: int) -> int:

@@ -435,6 +435,15 @@ class FlatModel:
             return self.autograd_gradients.find_parts(self.grads_P, start, stop)
         return [(start, self.grads_P[start:stop])]
 
+    def release_gradients(self, positions: Iterable[int]) -> None:
+        """Let go of autograd's tensors, so that their last reader frees them. Local.
+
+        These parameters' `.grad` is undefined for the rest of the step.
+        """
+        for position in positions:
+            parameter = self.parameters[position]
+            parameter.grad = self._grad_views[parameter]
+
     def grad_norm(self) -> float:
         """Return the Euclidean norm of the flat gradient vector. Local."""
         return float(vector_ops.norm(self.grads_P))

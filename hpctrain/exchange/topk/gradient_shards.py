@@ -491,6 +491,21 @@ class TopkGradientShards:
             if shard.sparse is not None:
                 residual_start += shard.sparse.load_unforwarded_sums(residuals[residual_start:])
 
+    def scale_residuals(self, factor: float, *, norm_tracked: bool) -> None:
+        """Multiply the vectors of `state` by `factor` in place, if there is no snapshot. Local."""
+        for shard in self.local:
+            if shard is None or shard.feedback is None:
+                continue
+            residual_N, velocity_N = shard.feedback.residual_and_momentum()
+            shard.feedback.load_residual_and_momentum(
+                residual_N.mul_(factor), velocity_N.mul_(factor), norm_tracked=norm_tracked
+            )
+            if shard.feedback.second_moment:
+                shard.feedback.second_moment.exp_avg_sq_N.mul_(factor)
+            if shard.sparse is not None:
+                pending, _ = shard.sparse.unforwarded_sums(shard.layout.start)
+                shard.sparse.load_unforwarded_sums(_as_tensor(pending) * factor)
+
     def _load_adam_state(self, state: State, shards: Sequence[GradientShard]) -> None:
         """Restore AdamW's step counts, and the second moments of this rank's shards. Local."""
         self._step_counts[:] = state.tensors["updates"].tensor.numpy()

@@ -323,18 +323,17 @@ class TopkExchange(Exchange):
         if self._policy.sums_use_gradient_memory or self._gpu_sums:
             # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
-        self._return_borrowed_gradients()
+        self._borrowed.clear()
         self._step += 1
         return unreached
 
     def scale_residual(self, factor: float) -> None:
         if self.adam_rule:
             self.adam_rule.scale_last_sum(factor)
-        state = self.state()
-        for placed in state.tensors.values():
-            if placed.pieces:  # these are copies, so a second copy would only raise the peak memory
-                placed.tensor.mul_(factor)
-        self.load_state(state)
+        if self._rollback or self._flat.device.type != "cpu":
+            super().scale_residual(factor)
+        else:  # a copy of the whole state would raise a CPU's peak memory
+            self._shards.scale_residuals(factor, norm_tracked=_step_tracks_norm(self._step - 1))
 
     def replace_residual(self, state: State) -> None:
         self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
@@ -529,6 +528,9 @@ class TopkExchange(Exchange):
             yield from self._all_reduce_on_gpu(self._gpu_sums, bucket)
         else:
             yield from self._exchange_shard(bucket)
+        shard = self._shards.local[bucket]
+        if shard and isinstance(shard.feedback, ErrorFeedback):
+            shard.feedback.borrowed = None  # the rest of the backward pass can reuse that memory
 
     def _all_reduce_on_gpu(self, sums: GpuDenseSums, bucket: int) -> BucketTask:
         """Replace a bucket's gradient by the sum of all groups' accumulators. Collective."""
@@ -567,17 +569,11 @@ class TopkExchange(Exchange):
             parts = [(slices[i].start, self._borrowed[i]) for i in sorted(region.parameters)]
         elif self._flat.autograd_gradients:
             parts = self._flat.gradient_parts(region.start, region.stop)
+            self._flat.release_gradients(region.parameters)
         else:
             return
         arrays = {start - region.start: part_N.numpy() for start, part_N in parts}
         shard.feedback.borrowed = BorrowedGradient(arrays, self._borrowed_scale)
-
-    def _return_borrowed_gradients(self) -> None:
-        """Drop the references to this step's gradients, so that they can be freed. Local."""
-        self._borrowed.clear()
-        for shard in self._shards.local:
-            if shard and isinstance(shard.feedback, ErrorFeedback):
-                shard.feedback.borrowed = None
 
     def _exchange_shard(self, bucket: int) -> BucketTask:
         """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""

@@ -8,6 +8,7 @@ import torch
 
 from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.noise import gradient_sketches
 
 HEIGHT, WIDTH = 131, 77
 N = HEIGHT * WIDTH
@@ -63,3 +64,15 @@ def test_entries_that_do_not_fit_are_refused(kernel):
 def test_threads_share_items_of_any_size(sizes):
     items = list(range(len(sizes)))
     assert kernel_threads.map_over_items(str, items, sizes) == list(map(str, items))
+
+
+def test_the_sketch_of_a_gradient_does_not_depend_on_the_kernel(kernel, monkeypatch):
+    gradient_N = torch.randn(300_001)
+
+    def sketch(*, with_numba):
+        monkeypatch.setattr(gradient_sketches, "_can_use_numba", lambda _: with_numba)
+        projection = gradient_sketches.GradientRandomProjection(seed=1)
+        projection.add_gradient_slice(777, gradient_N)
+        return projection.to_numpy()
+
+    np.testing.assert_array_equal(sketch(with_numba=kernel == "numba"), sketch(with_numba=False))
