@@ -25,10 +25,18 @@ _M_MMAP_MAX = -4
 
 _NEVER = -1
 _REUSE_SETTINGS = {_M_MMAP_MAX: 0, _M_TRIM_THRESHOLD: _NEVER, _M_MXFAST: 0}
-_USUAL_SETTINGS = {_M_MMAP_MAX: 65536, _M_MMAP_THRESHOLD: 32 * 2**20, _M_TRIM_THRESHOLD: 64 * 2**20}
+"""Without fast bins, a small freed block does not keep its large neighbors from merging."""
+_USUAL_SETTINGS = {
+    _M_MXFAST: 128,
+    _M_MMAP_MAX: 65536,
+    _M_MMAP_THRESHOLD: 32 * 2**20,
+    _M_TRIM_THRESHOLD: 64 * 2**20,
+}
 """glibc stops adapting its thresholds after a `mallopt`. These are the highest that it chooses."""
 _GROWTH_SHARE = 0.03
 """The growth of the heap, as a share of the peak memory, after which its gaps are returned."""
+_SETTLING_STEPS = 20
+"""The heap grows to its working size in these first steps, and a trim would only delay that."""
 
 
 class HeapTrimmer:
@@ -43,10 +51,14 @@ class HeapTrimmer:
         self._libc.sbrk.argtypes = [ctypes.c_ssize_t]
         self._libc.sbrk.restype = ctypes.c_size_t
         self._end_before_trim: int = self._libc.sbrk(0)
+        self._steps = 0
 
     def trim_if_grown(self) -> None:
         """Return all free memory if the heap has outgrown its size at the last trim. Local."""
         end = self._libc.sbrk(0)
+        self._steps += 1
+        if self._steps <= _SETTLING_STEPS:
+            self._end_before_trim = end
         growth_bytes = end - self._end_before_trim
         if growth_bytes <= 0:
             return

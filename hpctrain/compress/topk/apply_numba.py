@@ -10,11 +10,12 @@ import numpy as np
 from numba import float32, float64, int64, types, uint64, void
 
 from hpctrain.compress.kernel_cache import inlined, kernel
-from hpctrain.compress.topk.select_numba import FLOATS
+from hpctrain.compress.topk.select_numba import FLOATS, prefetch
 
 _INTEGERS = int64[::1]
 _UPDATE_TILE = 512
 """The number of elements that are made dense at a time, in the first-level cache."""
+_ENTRIES_AHEAD = 32
 _MIN_NORMAL = np.finfo(np.float32).tiny
 
 
@@ -26,6 +27,7 @@ def add_in_range(vector_N, indices_K, values_K, sign, start, stop):  # type: ign
         if not 0 <= index < len(vector_N):
             raise IndexError("an index of a sparse message lies outside the vector")
         if start <= index < stop:
+            prefetch(vector_N, indices_K[uint64(min(entry + _ENTRIES_AHEAD, len(indices_K) - 1))])
             vector_N[uint64(index)] += sign * values_K[entry]
 
 

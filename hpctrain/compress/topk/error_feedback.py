@@ -192,7 +192,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         sent_K = np.require(sent_K, np.float32, ["C", "W"])
         SparseVector(self.n, indices_K, sent_K, self._selector.kernel).add_to(self.acc_N, sign=-1)
         if self._rule.masking:  # Lin et al.: stale momentum would push these elements further
-            self._next_velocity_N[indices_K] = 0.0
+            torch.from_numpy(self._next_velocity_N).index_fill_(0, torch.from_numpy(indices_K), 0.0)
 
     def copy_accumulator_to_shm(self) -> None:
         if self._has_residual and not self._in_place:  # otherwise the accumulator is there already

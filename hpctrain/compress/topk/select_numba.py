@@ -47,7 +47,7 @@ def _floats_at(_context, address):  # type: ignore[no-untyped-def]
 
 
 @_intrinsic
-def _prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
+def prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
     """Start to load an element into the cache. The index may lie outside the array."""
 
     def generate(context, builder, signature, args):  # type: ignore[no-untyped-def]
@@ -92,7 +92,7 @@ def _mask_above(_context, x_N, start, limit):  # type: ignore[no-untyped-def]
 def _prefetch_ahead(x_N, first, length):  # type: ignore[no-untyped-def]
     """Start to load a later tile, so that the memory stays busy while this one is computed."""
     for offset in range(0, int64(length), _LINE):
-        _prefetch(x_N, int64(first) + offset + _AHEAD)
+        prefetch(x_N, int64(first) + offset + _AHEAD)
 
 
 @inlined

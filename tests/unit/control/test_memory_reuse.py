@@ -46,6 +46,8 @@ environment = dict(os.environ)
 data = bytearray(SIZE)
 found = {"loading": is_returned(bytearray(SIZE))}
 trimmer = start_reusing_memory()
+for _ in range(20):  # the steps in which the heap settles
+    trimmer.trim_if_grown()
 found["data"] = is_returned(data)
 if os.fork() == 0:
     os._exit(0 if is_returned(bytearray(SIZE)) else 1)
