@@ -211,7 +211,7 @@ def parse_arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--ways", nargs="+", default=[], help="replaces the ways of each case")
     parser.add_argument("--repetitions", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=5, help="the timed steps of a job")
+    parser.add_argument("--steps", type=int, default=9, help="the timed steps of a job")
     parser.add_argument("--set", action="append", default=[], help="KEY=VALUE for hpctrain train")
     parser.add_argument("--env", action="append", default=[], help="NAME=VALUE for all ranks")
     parser.add_argument("--verbose", action="store_true", help="print the output of the jobs")

@@ -124,7 +124,7 @@ class ReadyBuckets:
                 "had started: a layer is used in several reentrant checkpoints. Call "
                 "torch.utils.checkpoint.checkpoint with use_reentrant=False"
             )
-        # The gradient must be in the flat vector before its bucket can start.
+        # The gradient must be where the exchange reads it before its bucket can start.
         self._flat.collect_gradient(parameter)
         if not self.armed or self._has_gradient[position]:
             return

@@ -439,7 +439,7 @@ class TopkSettings(Scoped):
     kernel: Literal["auto", "numpy", "numba"] = "auto"
     """The implementation of top-k's selection and update on CPUs. Both give the same result, and
     "numba" is faster. "auto" uses numba for a model of 262,144 or more parameters, and warns if
-    numba is unavailable.
+    numba is unavailable. A single node selects nothing, and uses numba only from four times that.
     """
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""

@@ -110,7 +110,8 @@ class GradNormMeter:
 
         Returns:
             (2,) float64 on the gradient's device, without a host sync: the squared norm of this
-            rank's gradient, and the weighted sum of its micro-batches' squared norms.
+            rank's gradient (0 with a sketch), and the weighted sum of its micro-batches' squared
+            norms.
         """
         began = time.perf_counter()
         self._record_remaining_ranges()

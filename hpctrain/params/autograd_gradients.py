@@ -44,9 +44,12 @@ class AutogradGradients:
                 self._other_slices.append(region)
         self._stops = [region.stop for region in self._slices]
         self._may_stay = set(self.parameters if stay_outside else ())
+        self._owners: dict[int, nn.Parameter] = {}
+        """The parameter whose gradient last had a storage, by the storage's address."""
 
     def clear(self, grads_P: Tensor) -> None:
         """Free the large gradients, and zero the others."""
+        self._owners.clear()
         for parameter in self.parameters:
             parameter.grad = None
         for region in self._other_slices:
@@ -57,9 +60,24 @@ class AutogradGradients:
         grad = parameter.grad
         if parameter not in self._may_stay or grad is None or grad.layout != torch.strided:
             return False
+        if not self._claim_storage(parameter, grad.untyped_storage().data_ptr()):
+            return False
         if parameter.is_contiguous():  # dimensions of size 1 may have any stride
             return grad.is_contiguous()
         return grad.stride() == parameter.stride()
+
+    def _claim_storage(self, parameter: nn.Parameter, address: int) -> bool:
+        """Return False if another parameter's gradient has this storage.
+
+        Autograd may give views of one tensor to two parameters, and would then accumulate twice.
+        """
+        owner = self._owners.get(address, parameter)
+        if owner is not parameter and owner.grad is not None:
+            is_shared = owner.grad.untyped_storage().data_ptr() == address
+            if is_shared:
+                return False
+        self._owners[address] = parameter
+        return True
 
     def find_parts(self, grads_P: Tensor, start: int, stop: int) -> list[tuple[int, Tensor]]:
         """Return the gradient's elements [start, stop) as (offset, (N,) view) pairs, in order."""

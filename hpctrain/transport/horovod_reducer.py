@@ -161,6 +161,7 @@ class HorovodReducer:
         gradient_bytes: int = 0,
     ) -> None:
         self._fallback: MpiReducer | None = None
+        self._on_gpu = device.type == "cuda"
         self._awaited_index = -1
         self.completed = 0
         """The number of all-reduces that Horovod completed in the last step."""
@@ -170,7 +171,6 @@ class HorovodReducer:
 
         self._comm = comm
         self._order = BucketOrderChecker(names)
-        self._on_gpu = device.type == "cuda"
         self._sends_float16 = wire_dtype == "float16"
         self._float16_buffers: dict[int, torch.Tensor] = {}
         self._started: list[_HorovodSumHandle] = []
@@ -224,7 +224,12 @@ class HorovodReducer:
         self, comm: Communicator, names: Sequence[str], wire_dtype: WireDtype, reason: str
     ) -> None:
         """Leave all buckets to an `MpiReducer`, and give the reason in `algorithm`. Collective."""
-        self._fallback = MpiReducer(comm, names=names, wire_dtype=wire_dtype, overlap_last=True)
+        self._fallback = MpiReducer(
+            comm,
+            names=names,
+            wire_dtype=wire_dtype,
+            overlap_last=wire_dtype == "native" and not self._on_gpu,
+        )
         self.algorithm = f"{self._fallback.algorithm} (by mpi4py: {reason})"
 
     @property

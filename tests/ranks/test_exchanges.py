@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from threading import Event
 
 import pytest
 import torch
@@ -18,7 +20,9 @@ from hpctrain.exchange.topk import topk_exchange as running
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.pinned_memory import AsyncHostCopy
+from tests.support.needs import needs_horovod
 
 Check = Callable[[Communicator, ExchangeCase], None]
 COUNTED = [topk.bytes_counted_are_bytes_stated, topk.warm_up_goes_down_to_the_density]
@@ -96,3 +100,27 @@ def test_gpu_selections_may_arrive_in_any_order(algorithm, comm, monkeypatch):
         exchange.apply(keep=True)
     exchange.close()
     assert len(set(comm.allgather_bytes(flat.params_P.detach().numpy().tobytes()))) == 1
+
+
+@needs_horovod
+@pytest.mark.ranks(2)
+def test_a_bucket_that_horovod_has_summed_is_processed_during_backward(comm, monkeypatch):
+    monkeypatch.setattr(running, "MIN_THREADED_PARAMS", 0)
+    config = Topk(bucket_mib=0.001, dense_below=0, dense_backend="horovod")
+    model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(2)))
+    flat = FlatModel(model, config.comes_last)
+    make_reducer = partial(make_dense_reducer, device=flat.device)
+    exchange = config.build(ExchangeContext(flat, comm, make_reducer, Sgd()))
+    begin_selection, has_begun, seen = exchange._begin_selection, Event(), []
+
+    def begin_and_report(*arguments):
+        begin_selection(*arguments)
+        has_begun.set()
+
+    monkeypatch.setattr(exchange, "_begin_selection", begin_and_report)
+    model[0].weight.register_hook(lambda _: seen.append(has_begun.wait(60)))
+    exchange.arm(0.1)
+    model(torch.ones(32)).sum().backward()
+    exchange.apply(keep=exchange.finish())
+    exchange.close()
+    assert seen == [True]

@@ -190,9 +190,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
     def subtract_sent_values(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
         indices_K = np.require(indices_K, np.int64, ["C", "W"])  # as the numba kernel takes them
         sent_K = np.require(sent_K, np.float32, ["C", "W"])
-        SparseVector(self.n, indices_K, sent_K, self._selector.kernel).add_to(self.acc_N, sign=-1)
+        sent = SparseVector(self.n, indices_K, sent_K, self._selector.kernel, is_distinct=True)
+        sent.add_to(self.acc_N, sign=-1)
         if self._rule.masking:  # Lin et al.: stale momentum would push these elements further
-            torch.from_numpy(self._next_velocity_N).index_fill_(0, torch.from_numpy(indices_K), 0.0)
+            sent.zero_in(self._next_velocity_N)
 
     def copy_accumulator_to_shm(self) -> None:
         if self._has_residual and not self._in_place:  # otherwise the accumulator is there already

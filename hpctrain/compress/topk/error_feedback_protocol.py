@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from torch import Tensor
@@ -16,6 +16,7 @@ from hpctrain.transport.communicator import AsyncOpHandle
 _Handles = Sequence[AsyncOpHandle]
 
 
+@runtime_checkable
 class AnyErrorFeedback(Protocol):
     """The residual and the momentum of one gradient shard, on a CPU or a GPU.
 

@@ -127,11 +127,25 @@ class TopkSelector:
             hits *= 2.0
             threshold = _estimate_topk_threshold(magnitudes, hits)
             candidates = self._find_above_threshold(x_N, threshold, weights)
-        return trim_to_topk(candidates, k) if candidates.finite else candidates
+        return self._trim(candidates, k) if candidates.finite else candidates
 
     def accumulate(self, x_N: np.ndarray, terms: AccumulatorTerms) -> bool:
         """Compute `x_N` from its terms, and return True if it has no inf or NaN. Local."""
         return self._find_above_threshold(x_N, _FLOAT32_MAX, terms=terms).finite
+
+    def _trim(self, candidates: SparseEntries, k: int) -> SparseEntries:
+        """Return `trim_to_topk` of the candidates, which may be overwritten."""
+        if self.kernel == "numpy" or not 0 < k < len(candidates.indices_K):
+            return trim_to_topk(candidates, k)
+        from hpctrain.compress.topk.select_numba import move_largest_to_front
+
+        indices, values, scores = candidates.indices_K, candidates.values_K, candidates.scores_K
+        ranked = values if scores is None else scores
+        magnitudes = np.abs(ranked)
+        magnitudes.partition(-k)
+        move_largest_to_front((indices, values, ranked), magnitudes[-k], k)
+        scores_K = None if scores is None else scores[:k]
+        return SparseEntries(indices[:k], values[:k], scores_K=scores_K)
 
     def _next_sample_region(self, n: int, stride: int) -> slice:
         """Return a strided slice of a vector of length n, whose offset moves with every call."""

@@ -236,6 +236,25 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
     return count, start
 
 
+@kernel(types.void(_FOUND, float32, int64), allocates=False)
+def move_largest_to_front(found, cutoff, k):  # type: ignore[no-untyped-def]
+    """Run `trim_to_topk` in place, given the k-th largest magnitude of the scores."""
+    indices, values, scores = found
+    ties = k
+    for i in range(len(scores)):
+        ties -= abs(scores[i]) > cutoff
+    kept = uint64(0)
+    for i in range(len(scores)):
+        magnitude = abs(scores[i])
+        is_tied = (magnitude == cutoff) & (ties > 0)
+        ties -= is_tied
+        # As in `find_above`, every entry is written, but only those that stay are counted.
+        indices[kept] = indices[i]
+        values[kept] = values[i]
+        scores[kept] = scores[i]
+        kept += uint64((magnitude > cutoff) | is_tied)
+
+
 def add_and_find_above(
     x_N: np.ndarray,
     terms: AccumulatorTerms | None,

@@ -28,6 +28,8 @@ class SparseVector:
     values_K: np.ndarray
     """(K,) float32, contiguous."""
     kernel: ChosenKernel = "numpy"
+    is_distinct: bool = False
+    """True if no index repeats."""
 
     def __post_init__(self) -> None:
         if len(self.indices_K) != len(self.values_K):  # numba checks no array bounds
@@ -43,8 +45,23 @@ class SparseVector:
             return
         from hpctrain.compress.topk.apply_numba import add_in_range
 
-        add = partial(add_in_range, vector_N, self.indices_K, self.values_K, sign)
-        map_over_ranges(add, len(vector_N), self._cost_per_element)
+        def add_entries(first: int, last: int) -> None:
+            entries = self.indices_K[first:last], self.values_K[first:last]
+            add_in_range(vector_N, *entries, sign, 0, len(vector_N))
+
+        if self.is_distinct:
+            map_over_ranges(add_entries, len(self.indices_K), _ELEMENTS_PER_ENTRY)
+        else:  # each thread reads all indices, so that only one thread adds to an element
+            add = partial(add_in_range, vector_N, self.indices_K, self.values_K, sign)
+            map_over_ranges(add, len(vector_N), self._cost_per_element)
+
+    def zero_in(self, vector_N: np.ndarray) -> None:
+        """Set a dense vector to zero at the entries' indices."""
+
+        def zero_entries(first: int, last: int) -> None:
+            vector_N[self.indices_K[first:last]] = 0.0
+
+        map_over_ranges(zero_entries, len(self.indices_K), _ELEMENTS_PER_ENTRY)
 
     def coalesce(self) -> SparseVector:
         """Return the same vector with ascending, distinct indices and without zeros."""
@@ -72,7 +89,9 @@ class SparseVector:
         indices_K = self.indices_K[entries]
         if start:
             indices_K = indices_K - start
-        return SparseVector(stop - start, indices_K, self.values_K[entries], self.kernel)
+        return SparseVector(
+            stop - start, indices_K, self.values_K[entries], self.kernel, is_distinct=True
+        )
 
     def sum_squares_as_matrix(self, width: int) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
         """Return the statistics of a coalesced vector that holds a matrix, row after row.

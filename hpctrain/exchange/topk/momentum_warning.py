@@ -12,7 +12,6 @@ def describe_unreachable_momentum(
     exchange: Exchange, param_groups: Iterable[Mapping[str, Any]]
 ) -> str:
     """Return a warning if plain top-k precedes an optimizer with betas, or else "". Local."""
-    # A user's exchange need not derive from `Exchange`, so the attribute may be missing.
     name = exchange.parameter_without_adam
     if not name or not any(group.get("betas") for group in param_groups):
         return ""

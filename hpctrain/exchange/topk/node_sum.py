@@ -24,8 +24,6 @@ class NodeSum(ABC):
     started, and `end_step` once all are complete.
     """
 
-    any_order = True
-    """True if the buckets may start in any order that the ranks share."""
     description = ""
     """The backend and its algorithm for the start-up log, unless the device implies them."""
 
@@ -92,8 +90,6 @@ class HorovodSum(NodeSum):
 
     No fence is needed: a finished sum shows that all ranks have read the last step's messages.
     """
-
-    any_order = False
 
     def __init__(
         self, flat: FlatModel, buckets: Sequence[GradientBucket], reducer: DenseReducer

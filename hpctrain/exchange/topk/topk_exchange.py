@@ -179,8 +179,10 @@ class TopkExchange(Exchange):
             device=flat.grads_P.device,
             stream=self._gpu_sums.stream if self._gpu_sums else None,
         )
+        # Horovod needs the index order. A node of one rank has no Horovod, but must follow it too.
+        any_order = self._config.dense_backend != "horovod" or self._groups.count == self._comm.size
         self._bucket_hooks = ReadyBuckets(
-            flat, self._buckets, self._on_bucket_ready, any_order=self._node_sum.any_order
+            flat, self._buckets, self._on_bucket_ready, any_order=any_order
         )
         self._deferred: list[int] = []
         """The ready buckets whose tasks start in `finish`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Literal
 
@@ -129,14 +129,15 @@ class CpuUpdateWriter(UpdateWriter):
         for shard in shards:
             if shard.sparse is None:
                 continue  # an empty shard has no collective
+            results: Iterable[tuple[np.ndarray, np.ndarray]]
             if isinstance(shard.sparse, BatchedSparseCollective):
                 results = [shard.sparse.concatenated_results(step)]
             else:
-                results = list(shard.sparse.results(step, bucket.index))
+                results = shard.sparse.results(step, bucket.index)
             offset = shard.layout.start - bucket.start
-            for indices_K, values_K in results:
-                indices.append(indices_K + offset if offset else indices_K)
-                values.append(values_K)
+            for indices_K, values_K in results:  # copied, since a collective may reuse its arrays
+                indices.append(indices_K + offset)
+                values.append(values_K.copy())
         return SparseVector(
             n=bucket.stop - bucket.start,
             indices_K=np.concatenate(indices, dtype=np.int64),

@@ -20,11 +20,12 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
 
 N, K = 2_000, 20
+# The factors are powers of two, since only the GPU rounds a product and a sum together.
 RULES = [
     PreTopkUpdateRule(),
-    PreTopkUpdateRule(momentum=0.9, nesterov=True, weight_decay=0.01),
-    PreTopkUpdateRule(momentum=0.9, feedback=False),
-    PreTopkUpdateRule(momentum=0.9, masking=True),
+    PreTopkUpdateRule(momentum=0.25, nesterov=True, weight_decay=2**-7),
+    PreTopkUpdateRule(momentum=0.25, feedback=False),
+    PreTopkUpdateRule(momentum=0.25, masking=True),
 ]
 
 
@@ -44,7 +45,7 @@ def test_residual_and_momentum_on_a_gpu_match_the_cpu(rule):
         grad_N[:] = fresh_N
         tensor_N.copy_(torch.from_numpy(fresh_N))
         for feedback in (host, device):
-            feedback.begin_step(0.1 + 0.01 * step, 0.7)
+            feedback.begin_step(0.5 ** (2 + step % 3), 0.7)
             picked = feedback.select_topk(selector, K)
             assert picked.finite
             feedback.subtract_sent_values(picked.indices_K, picked.values_K * np.float32(0.99))
@@ -53,7 +54,7 @@ def test_residual_and_momentum_on_a_gpu_match_the_cpu(rule):
         for on_device, theirs in zip(
             host.residual_and_momentum(), device.residual_and_momentum(), strict=True
         ):
-            torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=5e-7)  # a few roundings
+            torch.testing.assert_close(on_device, theirs, rtol=1e-6, atol=1e-7)
         assert device.residual_norm_sq == pytest.approx(host.residual_norm_sq, rel=1e-4)
 
 
@@ -72,7 +73,11 @@ def test_values_that_are_not_finite_are_seen():
 @pytest.mark.parametrize("algorithm", ["gather", "exclusive", "owner"])
 @pytest.mark.parametrize(
     ("gives", "optimiser"),
-    [("update", Sgd(momentum=0.9)), ("update", AdamW(eps=1e-2)), ("gradient", Sgd())],
+    [
+        ("update", Sgd(momentum=0.25)),
+        ("update", AdamW(betas=[0.25, 0.999], eps=1e-2)),
+        ("gradient", Sgd()),
+    ],
 )
 def test_the_gpu_code_path_of_the_exchange_matches_the_cpu_path(
     algorithm, gives, optimiser, monkeypatch
@@ -88,7 +93,7 @@ def test_the_gpu_code_path_of_the_exchange_matches_the_cpu_path(
         for step in range(4):
             flat.zero_grad()
             exchange.shift_parameters()
-            exchange.arm(0.1)
+            exchange.arm(0.0625)
             generator = torch.Generator().manual_seed(10 * step + comm.rank)
             flat.module(torch.randn(4, 64, generator=generator)).square().sum().backward()
             exchange.restore_shifted_parameters()

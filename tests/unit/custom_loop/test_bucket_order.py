@@ -79,3 +79,19 @@ def test_no_bucket_is_in_flight_while_sync_batchnorm_may_use_nccl(device):
     norm = nn.SyncBatchNorm(16, affine=False)
     started, _ = train(EXCHANGES["int4"], device, [range(4)] * 2, norm)
     assert started == [0 if device == "cuda" else 3] * 3
+
+
+def test_a_node_of_one_rank_starts_its_buckets_in_the_order_of_the_nodes_with_horovod():
+    exchange = Topk(density=0.2, dense_below=20, dense_backend="horovod", **SMALL)
+
+    def rank_program(comm):
+        layers = nn.ModuleList(nn.Linear(16, 16, bias=False) for _ in range(4))
+        optimizer = torch.optim.SGD(layers.parameters(), lr=0.1)
+        with attach(layers, optimizer, exchange, comm=comm) as sync:
+            for _ in range(2):
+                optimizer.zero_grad()
+                nn.Sequential(*reversed(layers))(torch.ones(16)).sum().backward()
+                optimizer.step()
+            return sync._reducer.exchange._bucket_hooks.order
+
+    assert run_threads(3, rank_program, node_of=[0, 0, 1], only_waits=True) == [[0, 1, 2, 3]] * 3

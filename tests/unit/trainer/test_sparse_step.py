@@ -32,7 +32,7 @@ TOPK = {"kind": "topk", "dense_below": 0, "density": 0.04, "values": "float32"}
 
 
 class Awkward(nn.Module):
-    """Has tied, channels-last and often unused weights, and one with a sparse gradient."""
+    """Has tied, channels-last and often unused weights, and sparse and aliased gradients."""
 
     def __init__(self, spec):
         super().__init__()
@@ -41,12 +41,14 @@ class Awkward(nn.Module):
         self.sometimes = nn.Linear(32, 32)
         self.never = nn.Linear(32, 32)
         self.table = nn.Embedding(32, 32, sparse=True)
+        self.summands = nn.ParameterList(torch.randn(64, 16) / 8 for _ in range(2))
         self.head = nn.Linear(32, 10)
 
     def forward(self, x):
         hidden = self.conv(x.reshape(-1, 4, 4, 4)).flatten(1)
         row_B = (x.flatten(1) > 0).sum(1) % 32
         hidden = self.tied(self.tied(hidden + self.table(row_B)).tanh())
+        hidden = hidden @ (self.summands[0].view(32, 32) + self.summands[1].view(32, 32))
         if row_B[0] % 5 == 0:
             hidden = self.sometimes(hidden)
         return self.head(hidden)
