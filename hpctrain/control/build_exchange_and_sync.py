@@ -69,6 +69,7 @@ def build_exchange_and_optimizer(
         device=device,
         stall_check_s=run.watchdog.warn_s,
         abort_s=run.watchdog.abort_s or None,  # 0 means no timeout
+        gradient_bytes=flat.grads_P.nbytes,
     )
     for regularizer in run.regulariser:
         if regularizer.draws_on_device:

@@ -68,11 +68,7 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
         reducer = residual
     else:
         reducer = context.make_reducer(
-            config.dense_backend,
-            config.wire_dtype,
-            names,
-            scatter=scatter,
-            gradient_bytes=flat.grads_P.nbytes,
+            config.dense_backend, config.wire_dtype, names, scatter=scatter
         )
 
     averages = False

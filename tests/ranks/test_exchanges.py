@@ -109,7 +109,7 @@ def test_a_bucket_that_horovod_has_summed_is_processed_during_backward(comm, mon
     config = Topk(bucket_mib=0.001, dense_below=0, dense_backend="horovod")
     model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(2)))
     flat = FlatModel(model, config.comes_last)
-    make_reducer = partial(make_dense_reducer, device=flat.device)
+    make_reducer = partial(make_dense_reducer, device=flat.device, stall_check_s=None)
     exchange = config.build(ExchangeContext(flat, comm, make_reducer, Sgd()))
     begin_selection, has_begun, seen = exchange._begin_selection, Event(), []
 

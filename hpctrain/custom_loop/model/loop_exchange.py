@@ -248,6 +248,7 @@ class LoopExchange:
             comm=self.comm,
             device=flat.device,
             stall_check_s=WatchdogConfig().warn_s,
+            gradient_bytes=flat.grads_P.nbytes,
             torch_ranks=torch_ranks,
             script_groups=script_groups,
         )

@@ -160,13 +160,7 @@ class TopkExchange(Exchange):
             return NcclSum(self._flat, self._buckets, self._gpu_sums)
         if self._config.dense_backend == "horovod":
             node = self._groups.intra_comm
-            reducer = context.make_reducer(
-                "horovod",
-                "native",
-                self.bucket_names,
-                comm=node,
-                gradient_bytes=self._flat.grads_P.nbytes,
-            )
+            reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
             if reducer:  # a single rank gets none
                 return HorovodSum(self._flat, self._buckets, reducer)
         return SharedMemorySum(self._flat, self._buckets, self._shards.memory)
