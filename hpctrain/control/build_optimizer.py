@@ -64,6 +64,7 @@ def _build_sparse_adamw(config: AdamW, flat: FlatModel, exchange: TopkExchange) 
 
     optimizer = SparseAdamWOptimizer(flat, config, exchange)
     exchange.keep_sum_sparse()
+    exchange.forgo_discarding_steps()  # only a run with sync rules continues after a skipped step
     exchange.enable_adam_rule(optimizer.first_moments())
     return optimizer
 

@@ -67,14 +67,18 @@ class AccumulatorTerms:
         """Return a slice of the accumulator, rounded as `select_numba.py` rounds it.
 
         With `out`, which receives the result, the new moments are stored too. Without it, the call
-        has no side effects.
+        has no side effects. `out` may be the residual's own slice.
         """
         with np.errstate(all="ignore"):  # the selection reports inf and NaN
             direction = self._compute_direction(region, dry_run=out is None)
-            acc: np.ndarray = np.multiply(direction, np.float32(self.lr), out=out)
+            acc: np.ndarray
             if len(self.residual_N):  # Algorithm 1 of Alistarh et al.: acc <- residual + lr * d
                 residual = self.residual_N[region]
-                acc += residual if self.decay == 1.0 else np.float32(self.decay) * residual
+                if self.decay != 1.0:
+                    residual = np.float32(self.decay) * residual
+                acc = np.add(direction * np.float32(self.lr), residual, out=out)
+            else:
+                acc = np.multiply(direction, np.float32(self.lr), out=out)
         return acc
 
     def _compute_direction(self, region: slice, *, dry_run: bool) -> np.ndarray:

@@ -13,7 +13,8 @@ size), M the number of compression groups (nodes or ranks), and c <= 1 the clipp
 The residual and the velocity only change in `commit_step`, so a step in which any group saw inf or
 NaN has no effect. acc and u are computed in second buffers, which then become the residual and the
 velocity, so nothing is copied. This takes 2 vectors, or 4 with momentum. Only a residual that other
-ranks read stays where it is: acc is then computed in the memory of g, and copied.
+ranks read stays where it is: acc is then computed in the memory of g, and copied. A step that
+cannot be discarded computes acc in the residual itself (`is_irreversible`).
 
 The residual is in units of the parameter update, because lr multiplies the gradient before it is
 added. This follows Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over groups
@@ -85,6 +86,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
 
     borrowed: BorrowedGradient | None = None
     """This step's gradient, if it has not been copied to `grad_N`."""
+    is_irreversible = False
+    """True if no part of this step will be discarded, so that it may overwrite the residual."""
 
     def __init__(
         self,
@@ -136,7 +139,9 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         self._track_norm = track_norm
         self._accumulated = False
         self._finite = True
-        if self._buffers:  # the last accumulator may have become the residual
+        if self._buffers and self.is_irreversible:
+            self.acc_N = self.residual_N
+        elif self._buffers:  # the last accumulator may have become the residual
             self.acc_N = self._unused_residual_buffer()
         if self.second_moment:
             self.second_moment.compute_bias_corrections()

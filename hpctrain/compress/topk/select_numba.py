@@ -170,7 +170,10 @@ def _accumulate_tile(x_N, terms, first, length, tile_T):  # type: ignore[no-unty
             next_velocity_N[first + i] = velocity
             tile_T[i] = tile_T[i] + momentum * velocity if nesterov else velocity
     _prefetch_ahead(x_N, first, length)
-    if len(residual_N):
+    if len(residual_N) and residual_N.ctypes.data == x_N.ctypes.data:
+        for i in range(length):
+            x_N[first + i] = tile_T[i] * lr + decay * x_N[first + i]
+    elif len(residual_N):
         _prefetch_ahead(residual_N, first, length)
         for i in range(length):
             x_N[first + i] = tile_T[i] * lr + decay * residual_N[first + i]

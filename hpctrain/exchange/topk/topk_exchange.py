@@ -40,10 +40,11 @@ from hpctrain.exchange.compression_groups import CompressionGroups
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
-from hpctrain.exchange.topk.gradient_shards import TopkGradientShards
+from hpctrain.exchange.topk.gradient_shards import KINDS, TopkGradientShards
 from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
+from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.optimizer import AdamW
@@ -187,6 +188,7 @@ class TopkExchange(Exchange):
         self._borrowed: dict[int, torch.Tensor] = {}
         """The gradients that `borrow_gradient` has taken in this step, by the parameter's index."""
         self._borrowed_scale = 1.0
+        self._needs_old_residual = True
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
         reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
         self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
@@ -199,6 +201,12 @@ class TopkExchange(Exchange):
     def keep_sum_sparse(self) -> None:
         """Leave a CPU's sum to an optimizer that reads `summed_gradient`, not `.grad`. Local."""
         self._writer = CpuUpdateWriter(self._flat, self.gives, self.kernel, {}, stays_sparse=True)
+
+    def forgo_discarding_steps(self) -> None:
+        """Let a CPU update its residual in place, in a run that ends at any inf or NaN. Local."""
+        # The measurement of xi reads the old residual, and so may a user's collective.
+        is_builtin = KINDS[self._shards.kind] in GPU_COLLECTIVES
+        self._needs_old_residual = bool(self._config.xi_every) or not is_builtin
 
     def summed_gradient(self, position: int) -> torch.Tensor | SparseVector:
         """Return a parameter's gradient after `apply`: (N,), or as coalesced entries. Local."""
@@ -481,7 +489,12 @@ class TopkExchange(Exchange):
         """Start communicating a gradient bucket, once backward has computed all its gradients."""
         is_timed = self._pipeline.sequential
         self._node_sum.start(bucket, is_timed=is_timed)
-        self._locate_gradient(bucket)
+        shard = self._shards.local[bucket]
+        if shard and isinstance(shard.feedback, ErrorFeedback):
+            shard.feedback.borrowed = self._locate_gradient(bucket)
+            # An unused parameter keeps its old residual, but its bucket starts only in `finish`.
+            all_are_used = self._bucket_hooks.armed
+            shard.feedback.is_irreversible = all_are_used and not self._needs_old_residual
         if self._shards.clips_gradient:
             # The clipping factor depends on the buckets that are still to come.
             self._deferred.append(bucket)
@@ -560,11 +573,10 @@ class TopkExchange(Exchange):
             # The residual decays once per optimizer step, not once per accumulated pass.
             shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
 
-    def _locate_gradient(self, bucket: int) -> None:
-        """Point the selection to a bucket's gradient, if it is outside the flat vector. Local."""
-        shard = self._shards.local[bucket]
-        if not (self.can_borrow and shard and isinstance(shard.feedback, ErrorFeedback)):
-            return
+    def _locate_gradient(self, bucket: int) -> BorrowedGradient | None:
+        """Return a bucket's gradient, if it is outside the flat vector. Local."""
+        if not self.can_borrow:
+            return None
         region = self._buckets[bucket]
         if region.parameters[0] in self._borrowed:
             slices = self._flat.slices
@@ -573,9 +585,9 @@ class TopkExchange(Exchange):
             parts = self._flat.gradient_parts(region.start, region.stop)
             self._flat.release_gradients(region.parameters)
         else:
-            return
+            return None
         arrays = {start - region.start: part_N.numpy() for start, part_N in parts}
-        shard.feedback.borrowed = BorrowedGradient(arrays, self._borrowed_scale)
+        return BorrowedGradient(arrays, self._borrowed_scale)
 
     def _exchange_shard(self, bucket: int) -> BucketTask:
         """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""

@@ -188,3 +188,14 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
             sparse_rounds_numba.add_entries(
                 np.array([[count]]), np.zeros((100, 2), np.int16), x_N, x_N
             )
+
+
+@pytest.mark.usefixtures("threads")
+@pytest.mark.parametrize("kernel", KERNELS)
+def test_updating_the_residual_in_place_gives_the_same_result(kernel, monkeypatch):
+    grads_SN = vectors("heavy", 5000, 3)
+    monkeypatch.setattr(ErrorFeedback, "decay", 0.97)
+    expected = feedback_steps(kernel, grads_SN, 50, 0.1)
+    monkeypatch.setattr(ErrorFeedback, "is_irreversible", True)
+    monkeypatch.setattr(ErrorFeedback, "_unused_residual_buffer", None)
+    assert feedback_steps(kernel, grads_SN, 50, 0.1) == expected

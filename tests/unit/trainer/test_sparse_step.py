@@ -16,6 +16,7 @@ from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk.apply_numba import update_with_adamw
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.control import build_optimizer
+from hpctrain.errors import NonFinite
 from hpctrain.optimizer.sparse_adamw import SparseAdamWOptimizer, update_with_numpy
 from hpctrain.params import autograd_gradients
 from hpctrain.trainer.trainer_builder import (
@@ -23,12 +24,13 @@ from hpctrain.trainer.trainer_builder import (
     TrainCommandOptions,
     build_or_resume_trainer,
 )
-from hpctrain.transport.threads import run_threads
+from hpctrain.transport.threads import RankError, run_threads
 
 ADAMW = {"kind": "adamw", "weight_decay": 0.05, "clip_norm": 0.1, "half_life_batch": 5}
 SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 0.05, "clip_norm": 0.1}
 OPTIMIZERS = pytest.mark.parametrize("optimizer", [ADAMW, SGD], ids=["adamw", "sgd"])
 TOPK = {"kind": "topk", "dense_below": 0, "density": 0.04, "values": "float32"}
+TOPK |= {"bucket_mib": 0.009}  # some buckets start during backward, and others after it
 
 
 class Awkward(nn.Module):
@@ -36,10 +38,10 @@ class Awkward(nn.Module):
 
     def __init__(self, spec):
         super().__init__()
+        self.never = nn.Linear(32, 32)
         self.conv = nn.Conv2d(4, 32, 4).to(memory_format=torch.channels_last)
         self.tied = nn.Linear(32, 32)
         self.sometimes = nn.Linear(32, 32)
-        self.never = nn.Linear(32, 32)
         self.table = nn.Embedding(32, 32, sparse=True)
         self.summands = nn.ParameterList(torch.randn(64, 16) / 8 for _ in range(2))
         self.head = nn.Linear(32, 10)
@@ -133,6 +135,20 @@ def test_a_resume_with_numba_and_more_threads_is_bitwise_identical(
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
     found_P, _ = train(tmp_path / "numba", optimizer, exchange=with_numba)
     assert found_P.numpy().tobytes() == expected_P.numpy().tobytes()
+
+
+@OPTIMIZERS
+def test_a_step_with_nan_leaves_no_trace_in_the_resumed_run(tmp_path, monkeypatch, optimizer):
+    expected_P, _ = train(tmp_path / "whole", optimizer)
+    train(tmp_path / "broken", optimizer, steps=2)
+    forward = Awkward.forward
+    with monkeypatch.context() as patch:
+        patch.setattr(Awkward, "forward", lambda self, x: forward(self, x) * torch.nan)
+        with pytest.raises(RankError) as raised:
+            train(tmp_path / "broken", optimizer)
+    assert isinstance(raised.value.__cause__, NonFinite)
+    found_P, _ = train(tmp_path / "broken", optimizer)
+    assert torch.equal(found_P, expected_P)
 
 
 def test_a_regularizer_keeps_the_dense_gradient(tmp_path):
