@@ -13,9 +13,15 @@ unexport PYTHONDONTWRITEBYTECODE
 
 BIN := .venv/bin
 DOCS_ENV := build/docs-env
+LINT_ENV := build/lint-env
 SIZES := 1 2 3 4
+RANK_TESTS := tests/ranks
+FOUR_METHODS := tests/ranks/test_four_methods.py::test_all_four_methods_take_effect_and_resume_bitwise
 WORKERS := 2
-MARKERS := not frameworks
+# `make trainings TIER=release` runs the cases of that stage that CI leaves out.
+TIER := not release
+MARKERS = not frameworks
+SELECT = -m "($(TIER)) and ($(MARKERS))"
 ONE_THREAD = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1}
 PYTEST = $(BIN)/python -m pytest --durations=15
 # Whole jobs wait for much of their time, so twice as many run at once and keep the cores busy.
@@ -30,7 +36,8 @@ export CXX
 endif
 
 .PHONY: help setup demo test test-slow unit ranks test-runs trainings faults test-frameworks \
-  test-checks test-oldest test-studies cluster-smoke test-cluster gpu check docs format horovod clean
+  test-checks test-oldest test-studies cluster-smoke test-cluster test-release gpu lint \
+  check docs format horovod clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -46,17 +53,22 @@ demo: ## Train the built-in run, a CNN on handwritten digits, with 2 ranks
 	@tools/setup --ready 2>/dev/null || \
 	  echo "      make setup adds Horovod, which is optional, and what tests need"
 
-test: setup ## Run the fast tests: unit, and ranks with 2 ranks (ARGS=--shuffle=SEED for another order)
-test-slow: setup ## Run the rest of these: the slow unit tests, and ranks with 1, 3 and 4 ranks
-test: SELECTION = MARKERS="not slow and not frameworks" SIZES=2
-test-slow: SELECTION = MARKERS="slow and not frameworks" SIZES="1 3 4"
-test test-slow:
-	@times=; for suite in unit ranks; do \
-	  start=$$SECONDS; $(MAKE) $$suite $(SELECTION); times+=", $$suite $$((SECONDS - start)) s"; \
-	done; echo "make $@: all passed$$times"
+test: setup ## Run the fast tests: unit, 2 ranks, and the four methods (ARGS=--shuffle=SEED for another order)
+	@start=$$SECONDS; $(MAKE) unit ranks MARKERS="not slow and not frameworks" SIZES=2 --jobs=1; \
+	  $(MAKE) ranks SIZES=4 RANK_TESTS=$(FOUR_METHODS); \
+	  echo "make test: all passed in $$((SECONDS - start)) s"
+
+test-slow: setup ## Run CI's other tests of these two folders, ranks also with 1, 3 and 4 ranks
+	@$(MAKE) unit ranks MARKERS="slow and not frameworks" SIZES=2 --jobs=1
+	@$(MAKE) ranks SIZES="$(filter-out 2,$(SIZES))"
+
+test-release: ## Run all tests: CI, the cases that it leaves out, and the cluster (root, hours)
+	@.ci/run
+	@$(MAKE) unit ranks test-runs test-frameworks TIER=release --jobs=1
+	@$(MAKE) test-cluster
 
 unit: setup ## Run the tests of one process, WORKERS=2 at a time (0: none beside the first)
-	@$(ONE_THREAD) $(PYTEST) tests/unit -m "$(MARKERS)" -n $(WORKERS) --dist worksteal $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/unit $(SELECT) -n $(WORKERS) --dist worksteal $(ARGS)
 
 test-runs: setup ## Run the longer tests: whole trainings, also killed and stopped (trainings, faults)
 trainings: setup ## Run the tests that train whole models, with threads as ranks
@@ -64,15 +76,18 @@ faults: setup ## Run the tests that start whole jobs and let something go wrong
 test-runs: FOLDERS = tests/faults tests/trainings
 trainings faults: FOLDERS = tests/$@
 test-runs trainings faults:
-	@$(ONE_THREAD) $(PYTEST) $(FOLDERS) -m "$(MARKERS)" $(JOB_OPTIONS) $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) $(FOLDERS) $(SELECT) $(JOB_OPTIONS) $(ARGS)
 
+# Only the files that use the marker, because each worker would collect ten thousand other cases.
+FRAMEWORK_FILES = $$(grep -rlE 'mark\.frameworks|framework_params|contract.*entry_points' \
+  --include='test_*.py' tests/trainings tests/faults tests/unit | sort)
+test-frameworks: MARKERS = frameworks
 test-frameworks: ## Add Lightning, Transformers and the other optional libraries, and run their tests
 	@tools/setup frameworks
-	@HPCTRAIN_REQUIRE_FRAMEWORKS=1 $(ONE_THREAD) $(PYTEST) tests/trainings tests/faults tests/unit -m frameworks \
-	  $(JOB_OPTIONS) $(ARGS)
+	@HPCTRAIN_REQUIRE_FRAMEWORKS=1 $(ONE_THREAD) $(PYTEST) $(FRAMEWORK_FILES) $(SELECT) $(JOB_OPTIONS) $(ARGS)
 
 test-checks: setup ## Run the tests of the checks that read a script's frames and source
-	@$(ONE_THREAD) $(PYTEST) tests/unit/custom_loop/checks -m "$(MARKERS)" $(ARGS)
+	@$(ONE_THREAD) $(PYTEST) tests/unit/custom_loop/checks $(SELECT) $(ARGS)
 
 test-oldest: setup ## Stop and resume a script with the oldest Python and dependencies (needs micromamba)
 	@$(BIN)/python tools/check_oldest_versions.py
@@ -82,7 +97,7 @@ ranks: setup ## Run the tests under mpirun with 1, 2, 3 and 4 ranks (SIZES="2 4"
 	@color=no; [ ! -t 1 ] || color=auto; \
 	for size in $(SIZES); do \
 	  echo "== tests/ranks with $$size rank(s)"; \
-	  $(ONE_THREAD) tools/launch $$size -- $(PYTEST) --color=$$color tests/ranks $(ARGS) || { \
+	  $(ONE_THREAD) tools/launch $$size -- $(PYTEST) --color=$$color $(RANK_TESTS) $(SELECT) $(ARGS) || { \
 	    code=$$?; echo "make ranks: failed with $$size rank(s), code $$code" >&2; exit $$code; }; \
 	done
 
@@ -103,8 +118,17 @@ test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer, 3 MPIs
 gpu: setup ## Check and measure hpctrain on a GPU of this machine (15 minutes)
 	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
-check: setup ## Check format, lint and types
-	@$(BIN)/ruff format --check . && $(BIN)/ruff check . && $(BIN)/mypy
+# An environment of its own, so that CI has the linter's answer before it installs torch.
+$(LINT_ENV)/installed: tools/lock/dev.txt
+	@$(or $(PYTHON),python3) -m venv --clear $(LINT_ENV)
+	@$(LINT_ENV)/bin/python -m pip install --quiet ruff -c $<
+	@touch $@
+
+lint: $(LINT_ENV)/installed ## Check format and lint
+	@$(LINT_ENV)/bin/ruff format --check . && $(LINT_ENV)/bin/ruff check .
+
+check: lint setup ## Check format, lint and types
+	@$(BIN)/mypy
 
 # An environment of its own, because the site needs neither torch nor MPI.
 $(DOCS_ENV)/installed: tools/lock/docs.txt

@@ -26,7 +26,7 @@ from hypothesis import settings
 
 from tests.support import isolation, leaks, stored_runs
 
-pytest_plugins = ["tests.warm_start.plugin"]
+pytest_plugins = ["tests.support.tiers", "tests.warm_start.plugin"]
 
 ROOT = Path(__file__).resolve().parent.parent
 # Tests start more ranks than a workstation has GPUs, and their numbers are those of a CPU.
@@ -35,6 +35,8 @@ os.environ["CUDA_VISIBLE_DEVICES"] = ""
 LAUNCHER_VARIABLES = ("OMPI_", "PMIX_", "PRTE_", "PMI_", "HYDI_", "HYDRA_", "MPI_LOCAL", "MPIEXEC_")
 
 OWN_TEMP = pytest.StashKey[str]()
+MEMORY_FOLDER = "/dev/shm"
+MIN_FREE_BYTES = 4 << 30
 
 # The same examples on every rank and in every run, and no verdict that depends on speed.
 settings.register_profile("hpctrain", derandomize=True, deadline=None, database=None)
@@ -85,11 +87,23 @@ def frameworks_of(item: pytest.Item) -> list[str]:
     return [name for marker in item.iter_markers("frameworks") for name in marker.args]
 
 
+def find_memory_folder(config: pytest.Config) -> str | None:
+    """Return a folder in memory that can hold the tests' files and programs, if there is one."""
+    cluster = ROOT / "tests" / "cluster"
+    paths = [Path(argument).resolve() for argument in config.args]
+    if any(path.is_relative_to(cluster) or cluster.is_relative_to(path) for path in paths):
+        return None  # each virtual node has a /dev/shm of its own
+    if not os.access(MEMORY_FOLDER, os.W_OK) or os.statvfs(MEMORY_FOLDER).f_flag & os.ST_NOEXEC:
+        return None
+    return MEMORY_FOLDER if shutil.disk_usage(MEMORY_FOLDER).free >= MIN_FREE_BYTES else None
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # Sessions of one user, and the ranks of one session, would tidy up one folder together, and
     # pytest stumbles over what another process has just removed.
     if config.option.basetemp is None and not hasattr(config, "workerinput"):
-        config.option.basetemp = config.stash[OWN_TEMP] = tempfile.mkdtemp(prefix="pytest-")
+        folder = tempfile.mkdtemp(prefix="pytest-", dir=find_memory_folder(config))
+        config.option.basetemp = config.stash[OWN_TEMP] = folder
     # Fixtures that started jobs then end them also when the test run itself is told to end.
     # (Under mpirun the launcher ends the ranks, and tests of signals set handlers of their own.)
     if not any(name.startswith(LAUNCHER_VARIABLES) for name in os.environ):
@@ -97,9 +111,9 @@ def pytest_configure(config: pytest.Config) -> None:
     gc.disable()  # until all is imported and collected: none of it is garbage
 
 
-def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
+def pytest_sessionfinish(session: pytest.Session) -> None:
     folder = session.config.stash.get(OWN_TEMP, None)
-    if folder is not None and not exitstatus:
+    if folder is not None and not session.testsfailed:
         shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -121,6 +135,23 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def pytest_collection_finish() -> None:
     gc.freeze()
     gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def freeze_surviving_objects() -> None:
+    """Hide from the garbage collector what earlier files have imported.
+
+    A tracked script searches all other objects for untracked state, on each of its simulated ranks.
+    """
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture
+def disk_path() -> Iterator[Path]:
+    """A folder like `tmp_path`, but not in memory, for tests of durable writes."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
 
 
 @pytest.fixture(autouse=True)

@@ -1,17 +1,18 @@
 """Tries hpctrain with the oldest Python and dependencies that pyproject.toml allows.
 
-`make test-oldest` runs it. It needs micromamba, and installs only into a temporary folder.
+`make test-oldest` runs it. It needs micromamba. The dependencies stay in ~/.cache/hpctrain/oldest
+until their versions change, and hpctrain itself is installed anew each time.
 """
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shlex
 import shutil
 import signal
 import subprocess
 import sys
-from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -67,8 +68,8 @@ def run(*command: str, expected: int = 0) -> str:
     return done.stdout
 
 
-def install(prefix: Path, cleanup: ExitStack) -> None:
-    """Create the environment, install hpctrain as a user would, and put it first on PATH."""
+def prepare_environment(prefix: Path) -> None:
+    """Create the environment unless it has these versions already, and put it first on PATH."""
     oldest = read_lower_bounds()
     # PyPI has no CPU build of torch, and no wheel of the oldest mpi4py.
     packages = [
@@ -79,21 +80,29 @@ def install(prefix: Path, cleanup: ExitStack) -> None:
         "mpich",
         "pip",
     ]
+    del oldest["torch"]  # pip must keep the CPU build, whatever suffix its version has
+    pins = [f"{name}=={version}" for name, version in oldest.items()]
+    pins.append("click<9")  # the oldest typer imports names that click 9 is to remove
+    os.environ["PATH"] = f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    stamp = prefix / "versions"
+    versions = "\n".join([*packages, *pins])
+    if stamp.exists() and stamp.read_text() == versions:
+        return
+    shutil.rmtree(prefix, ignore_errors=True)
     options = ["--yes", "--no-pyc", "--override-channels", "--channel=conda-forge"]
     run("micromamba", "create", f"--prefix={prefix}", *options, *packages)
-    # This also takes the environment off the list in the user's home folder.
-    cleanup.callback(run, "micromamba", "env", "remove", "--yes", f"--prefix={prefix}")
-    os.environ["PATH"] = f"{prefix / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    run("python", "-m", "pip", "install", "--no-compile", "pytest", *pins)
+    stamp.write_text(versions)
 
+
+def install_hpctrain() -> None:
+    """Install this checkout as a user would, in place of an earlier one."""
     # The build works on a copy, because it leaves files beside its source.
     for name in ("hpctrain", "tools"):
         shutil.copytree(ROOT / name, f"source/{name}", ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, "source")
-    del oldest["torch"]  # pip must keep the CPU build, whatever suffix its version has
-    pins = [f"{name}=={version}" for name, version in oldest.items()]
-    pins.append("click<9")  # the oldest typer imports names that click 9 is to remove
-    run("python", "-m", "pip", "install", "--no-compile", "./source", "pytest", *pins)
+    run("python", "-m", "pip", "install", "--no-compile", "./source")
 
 
 def check_commands() -> None:
@@ -127,7 +136,10 @@ def main() -> None:
     if not shutil.which("micromamba"):
         sys.exit("make test-oldest needs micromamba for an old Python and torch: put it on PATH")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the folder is removed
-    with TemporaryDirectory(prefix="oldest.") as folder, ExitStack() as cleanup:
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "hpctrain/oldest")
+    cache.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(prefix="oldest.") as folder, open(cache / "lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # another checkout would install its own hpctrain
         os.chdir(folder)
         os.environ.update(
             MAMBA_ROOT_PREFIX=f"{folder}/mamba",
@@ -135,7 +147,8 @@ def main() -> None:
             XDG_CACHE_HOME=f"{folder}/cache",
             OMP_NUM_THREADS="1",
         )
-        install(Path(folder, "env"), cleanup)
+        prepare_environment(cache / "env")
+        install_hpctrain()
         shutil.copy(ROOT / "docs/examples/ddp.py", folder)
         check_commands()
         check_resume()

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.cluster import Cluster, missing
+from tests.cluster.cluster import Cluster, ClusterError, missing
 from tests.cluster.site import Site
 from tests.cluster.slurm import Slurm
 
@@ -18,6 +19,14 @@ def refuse(reason: str) -> None:
     if os.environ.get("HPCTRAIN_REQUIRE_CLUSTER") == "1":
         pytest.fail(f"{reason}, and HPCTRAIN_REQUIRE_CLUSTER=1")
     pytest.skip(reason)
+
+
+def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
+    """Cancel the jobs of a failed test or fixture, or the next tests would wait for its nodes."""
+    if slurm := (getattr(node, "funcargs", None) or {}).get("slurm"):
+        # After a failure in the last teardown, the cluster is gone.
+        with contextlib.suppress(ClusterError, OSError):
+            slurm.cancel_all_jobs()
 
 
 @pytest.fixture(scope="session")

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.slurm import Slurm
+from tests.cluster.slurm import HANGS_S, Slurm
 from tests.support.recorded import losses
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -19,7 +19,7 @@ name = "job"
 kind = "digits"
 [model]
 kind = "misbehaving:calm"
-args = {{ sleep_s = {sleep_s} }}
+args = {{ sleep_s = {sleep_s}, at = {limit_at}, time_limit_s = 3600 }}
 [lr]
 base = 0.05
 [batch]
@@ -46,10 +46,16 @@ class Site:
         self.prefix: list[str] = []
         """Words before `hpctrain submit`."""
 
-    def config(self, steps: int, sleep_s: float = 0.0) -> str:
-        """A run on the digits whose steps take at least so long; its file name."""
-        path = self.folder / f"steps-{steps}-{sleep_s}.toml"
-        path.write_text(CONFIG.format(steps=steps, sleep_s=sleep_s))
+    def config(self, steps: int, sleep_s: float = 0.0, limit_at: int = 0) -> str:
+        """Write the configuration of a run on the digits, and return its file name.
+
+        Args:
+            steps: The length of the run.
+            sleep_s: The shortest duration of a step.
+            limit_at: The step of each attempt at which an hour has almost passed; 0 for none.
+        """
+        path = self.folder / f"steps-{steps}-{sleep_s}-{limit_at}.toml"
+        path.write_text(CONFIG.format(steps=steps, sleep_s=sleep_s, limit_at=limit_at))
         return path.name
 
     def submit(self, config: str, *options: str, scheduler: str = "slurm") -> str:
@@ -89,7 +95,7 @@ def final_tensors(run: Path) -> dict[str, str]:
     return {file.name: hashlib.sha256(file.read_bytes()).hexdigest() for file in files}
 
 
-def reach(slurm: Slurm, job: str, run: Path, step: int, limit_s: float = 90) -> None:
+def reach(slurm: Slurm, job: str, run: Path, step: int, limit_s: float = HANGS_S) -> None:
     """Wait until a run has recorded a step."""
     until = time.monotonic() + limit_s
     while last_step(run) < step:

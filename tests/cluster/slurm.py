@@ -19,6 +19,8 @@ _PMIX = Path("/usr/lib", f"{os.uname().machine}-linux-gnu", "pmix2/lib/libpmix.s
 """The library that Debian's SLURM loads for --mpi=pmix."""
 CPUS = 4
 """CPUs per node that SLURM is configured with; they need not exist."""
+HANGS_S = 300.0
+"""Seconds after which a job counts as hung."""
 ENDED = {"COMPLETED", "FAILED", "TIMEOUT", "CANCELLED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED"}
 
 
@@ -108,7 +110,7 @@ class Slurm:
         return dict(word.split("=", 1) for word in text.split() if "=" in word)
 
     def wait(
-        self, number: str, states: Sequence[str] = tuple(sorted(ENDED)), timeout_s: float = 180
+        self, number: str, states: Sequence[str] = tuple(sorted(ENDED)), timeout_s: float = HANGS_S
     ) -> dict[str, str]:
         """Wait for a job to be in one of the states; its table.
 
@@ -126,7 +128,7 @@ class Slurm:
         number: str,
         reached: Callable[[dict[str, str]], bool],
         awaited: str,
-        timeout_s: float = 180,
+        timeout_s: float = HANGS_S,
     ) -> dict[str, str]:
         """Wait until a job's table is as it should be; the table.
 
@@ -150,6 +152,29 @@ class Slurm:
                     f"job {number} is {table['JobState']} ({table.get('Reason')}), awaited: "
                     f"{awaited}\n{queue}"
                 )
+            time.sleep(0.3)
+
+    def approach_time_limit(self, number: str) -> None:
+        """Leave a running job of an hour about five minutes, so that SLURM warns it soon.
+
+        The job has asked for its signal five minutes before the limit. SLURM looks at time limits
+        every 30 s, and signals up to a minute early.
+        """
+        _, minutes, seconds = map(int, self.job(number)["RunTime"].split(":"))
+        limit = minutes + round(seconds / 60) + 5
+        self.call("scontrol", "update", f"JobId={number}", f"TimeLimit={limit}")
+
+    def cancel_all_jobs(self) -> None:
+        """Cancel all jobs, also those that they submit meanwhile, and bring killed nodes back."""
+        for name in self.cluster.plan.names:
+            if not self.cluster.plan.path("pids", name).exists():
+                self.cluster.start_node(name)
+                self.start_slurmd(name)
+        deadline = time.monotonic() + HANGS_S
+        while left := self.call("squeue", "--noheader", "--format=%F").split():
+            if time.monotonic() > deadline:
+                raise ClusterError(f"the canceled jobs {', '.join(left)} do not end")
+            self.call("scancel", "--quiet", *left)
             time.sleep(0.3)
 
     def until_idle(self, timeout_s: float = 60) -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.site import ROOT, Site, status
-from tests.cluster.slurm import Slurm
+from tests.cluster.slurm import HANGS_S, Slurm
 from tests.cluster.slurm_requeue import at_once, requeued
 
 SOURCE = (ROOT / "docs/examples/own/image.py").read_text()
@@ -31,6 +31,13 @@ def weights(run: Path) -> bytes:
     return (last / "replicated.safetensors").read_bytes()
 
 
+def wait_for_checkpoint(slurm: Slurm, job: str, run: Path) -> None:
+    until = time.monotonic() + HANGS_S
+    while not list((run / "checkpoints").glob("step-*")) or status(run)["step"] < 5:
+        assert time.monotonic() < until, slurm.job(job)
+        time.sleep(0.2)
+
+
 @pytest.fixture(scope="module")
 def alone(tmp_path_factory: pytest.TempPathFactory, slurm: Slurm) -> bytes:
     """The final weights of an uninterrupted run."""
@@ -46,10 +53,7 @@ def test_interrupted_run_is_bitwise_identical(
 ) -> None:
     run = site.folder / "runs/train"
     job = submit(site, 0.5)
-    until = time.monotonic() + 90
-    while not list((run / "checkpoints").glob("step-*")) or status(run)["step"] < 5:
-        assert time.monotonic() < until, slurm.job(job)
-        time.sleep(0.2)
+    wait_for_checkpoint(slurm, job, run)
     if event == "node lost":
         slurm.cluster.kill_node("node4")
         requeued(slurm, job)
@@ -64,15 +68,16 @@ def test_interrupted_run_is_bitwise_identical(
     assert weights(run) == alone
 
 
-@pytest.mark.timeout(600)  # a busy machine needs more jobs
-def test_one_minute_jobs_are_bitwise_identical(site: Site, slurm: Slurm, alone: bytes) -> None:
-    """The shortest limit that SLURM has: each job saves in time, and the next one goes on."""
+def test_jobs_that_reach_their_time_limit_are_bitwise_identical(
+    site: Site, slurm: Slurm, alone: bytes
+) -> None:
+    """Only SLURM tells the job to stop, within the 60 s that its steps take at least."""
     run = site.folder / "runs/train"
-    job = submit(site, 0.8, "--time", "1m", "--after-stop", "chain")
-    jobs = 0
-    while jobs == 0 or status(run)["state"] != "complete":
-        slurm.wait(job)
-        jobs, job = jobs + 1, str(int(job) + 1)
-        assert jobs < 6, site.log("runs/train", str(int(job) - 1))
-    assert jobs > 1
+    first = submit(site, 1.2, "--time=1h", "--after-stop=chain")
+    wait_for_checkpoint(slurm, first, run)
+    slurm.approach_time_limit(first)
+    assert slurm.wait(first)["ExitCode"] == "75:0", site.log("runs/train", first)
+    second = str(int(first) + 1)
+    assert slurm.wait(second)["JobState"] == "COMPLETED", site.log("runs/train", second)
+    assert "attempt 2 after step" in site.log("runs/train", second)
     assert weights(run) == alone

@@ -81,7 +81,7 @@ def assert_stops(log: str, *reasons: str) -> None:
 def test_a_job_at_its_time_limit_is_continued_with_the_same_losses(
     pbs: OpenPbs, site: Site
 ) -> None:
-    job = submit(pbs, site, site.config(110, 0.5), "--time=1m")
+    job = submit(pbs, site, site.config(110, limit_at=70), "--time=1h")
     submit(pbs, site, site.config(110), "--name=whole")
     pbs.drain()
     run, log = site.folder / "runs/job", logs(site.folder)
@@ -118,7 +118,7 @@ def test_a_preemption_and_qrerun_save_and_continue_and_qdel_saves_and_ends(
 def test_each_subjob_of_an_array_is_stopped_or_continues_by_itself(
     pbs: OpenPbs, site: Site
 ) -> None:
-    array = submit(pbs, site, site.config(110, 0.5), "--time=1m", "--seeds=1-2")
+    array = submit(pbs, site, site.config(110, 0.5, limit_at=70), "--time=1h", "--seeds=1-2")
     first, second = (site.folder / f"runs/job-seed-{seed}" for seed in (1, 2))
     train_on(pbs, first)
     pbs.call("hpctrain", "stop", str(first))

@@ -17,7 +17,7 @@ from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, last_step
 from tests.support.recorded import losses
 
-STEPS = 180
+STEPS = 60
 
 
 def test_a_job_at_its_time_limit_is_continued_by_the_next(cluster: Cluster, tmp_path: Path) -> None:
@@ -29,9 +29,9 @@ def test_a_job_at_its_time_limit_is_continued_by_the_next(cluster: Cluster, tmp_
         agent=str(cluster.plan.path("agent")),
         variables=launchers.environment(cluster.plan),
     )
-    config = site.config(STEPS, 0.3)
+    config = site.config(STEPS, limit_at=40)
     variables = [f"--env={name}={value}" for name, value in site.environment.items()]
-    options = ["--scheduler", "pbs", "--nodes", "4", "--time", "1m", *variables]
+    options = ["--scheduler", "pbs", "--nodes", "4", "--time", "1h", *variables]
     submit = ["hpctrain", "submit", config, *options]
     cluster.on("head", submit, extra=pbs.environment(), cwd=tmp_path)
     assert [job["request"]["chunks"][0][0] for job in pbs.jobs()] == [4]
@@ -43,9 +43,8 @@ def test_a_job_at_its_time_limit_is_continued_by_the_next(cluster: Cluster, tmp_
     run = tmp_path / "runs/job"
     text = "\n".join(path.read_text() for path in (tmp_path / "runs/job.job").glob("*.OU"))
     codes = [job["Exit_status"] for job in pbs.jobs()]
-    assert codes[0] == 75, text
-    assert codes[-1] == 0, text
-    assert set(codes[:-1]) == {75}
+    assert codes == [75, 0], text
+    assert "by the deadline" in text
     assert "4 ranks on 4 nodes (1+1+1+1)" in text
     assert last_step(run) == STEPS
     cluster.run(

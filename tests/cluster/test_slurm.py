@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 
 import pytest
 
 from tests.cluster.cluster import Cluster
-from tests.cluster.site import Site, last_step, reach, status
+from tests.cluster.site import Site, reach, status
 from tests.cluster.slurm import ENDED, Slurm
 from tests.cluster.slurm_requeue import at_once, requeued
 from tests.support.recorded import lines, losses
@@ -78,30 +79,27 @@ def test_a_stopped_job_is_requeued_and_ends_with_the_same_losses(
     assert losses(run) == expected
 
 
-@pytest.mark.timeout(400)
-def test_a_job_at_its_time_limit_saves_in_time_and_is_chained(site: Site, slurm: Slurm) -> None:
-    """One minute is the shortest limit that SLURM has; nothing here tells the job to stop."""
+def test_a_job_at_its_time_limit_saves_in_time_and_is_chained(
+    site: Site, slurm: Slurm, expected: dict[int, float]
+) -> None:
+    """Only SLURM tells the job to stop, within the 60 s that its steps take at least."""
     run = site.folder / "runs/job"
-    config = site.config(140, 0.5)
-    first = site.submit(config, "--nodes", "4", "--time", "1m", "--after-stop", "chain")
+    first = site.submit(site.config(STEPS, 1.0), "--nodes=4", "--time=1h", "--after-stop=chain")
+    reach(slurm, first, run, 1)
+    slurm.approach_time_limit(first)
     table = slurm.wait(first)
     assert (table["JobState"], table["ExitCode"]) == ("FAILED", "75:0"), site.log("runs/job", first)
-    stopped_at = last_step(run)
-    # SLURM looks at time limits every 30 s, so the step that its warning interrupts is chance.
-    assert 0 < stopped_at < 140
+    stopped_at = re.findall(r"stopped after step (\d+) by SIGUSR1", site.log("runs/job", first))[0]
     second = str(int(first) + 1)
-    assert slurm.wait(second)["JobState"] in ("COMPLETED", "FAILED")
+    assert slurm.wait(second)["JobState"] == "COMPLETED"
     assert f"continues after step {stopped_at} " in site.log("runs/job", second)
-    while status(run)["state"] != "complete":
-        second = str(int(second) + 1)
-        slurm.wait(second)
-    reference = Site(site.folder / "reference", None)
-    reference.folder.mkdir()
-    slurm.cluster.run(
-        ["hpctrain", "train", reference.config(140), "--out", "run"],
-        ranks=4, per_node=1, cwd=reference.folder, extra=site.environment,
-    )  # fmt: skip
-    assert losses(run) == losses(reference.folder / "run")
+    assert losses(run) == expected
+
+
+def test_a_run_knows_its_time_limit_without_a_signal(site: Site, slurm: Slurm) -> None:
+    job = site.submit(site.config(STEPS, limit_at=5), "--nodes=1", "--time=1h", "--max-attempts=1")
+    assert slurm.wait(job)["ExitCode"] == "75:0", site.log("runs/job", job)
+    assert "by the deadline" in site.log("runs/job", job)
 
 
 @pytest.mark.smoke

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import job_clock
 from tests.support.recorded import lines
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -19,6 +20,7 @@ HANGS_S = 300.0
 """Seconds after which a job counts as hung; on a busy machine a job takes over a minute to start.
 """
 HPCTRAIN = (sys.executable, "-m", "hpctrain")
+HPCTRAIN_ON_JOB_CLOCK = (sys.executable, "-m", "tests.support.job_clock")
 BASE = """
 [data]
 kind = "synthetic"
@@ -50,6 +52,9 @@ class Job:
         command = [str(ROOT / "tools" / "launch"), str(ranks), "--", *command]
         self.out = cwd / f"out-{time.monotonic_ns()}.txt"
         self.err = self.out.with_suffix(".err")
+        clock = self.out.with_suffix(".clock")
+        clock.touch()
+        variables[job_clock.FILE_VAR] = str(clock)
         with open(self.out, "w") as out, open(self.err, "w") as err:
             self.process = subprocess.Popen(
                 command, cwd=cwd, stdout=out, stderr=err, env=variables | environment,
@@ -57,7 +62,7 @@ class Job:
             )  # fmt: skip
 
     def wait(self) -> int:
-        """The launcher's exit code; fails the test if there is none after `HANG_TIMEOUT_S`."""
+        """The launcher's exit code; fails the test if there is none after `HANGS_S`."""
         try:
             return self.process.wait(HANGS_S)
         except subprocess.TimeoutExpired:
@@ -79,6 +84,7 @@ class Jobs:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
+        self.program = HPCTRAIN
         self.started: list[Job] = []
         (folder / "base.toml").write_text(BASE)
 
@@ -90,7 +96,7 @@ class Jobs:
 
     def command(self, ranks: int, *arguments: str, **environment: str) -> Job:
         """`hpctrain` with these arguments."""
-        return self.run(ranks, *HPCTRAIN, *arguments, **environment)
+        return self.run(ranks, *self.program, *arguments, **environment)
 
     def run(self, ranks: int, *command: str, **environment: str) -> Job:
         """Launch an arbitrary program on this many ranks."""
@@ -120,6 +126,12 @@ def wait_for_steps(run: Path, count: int, job: Job, attempt: int = 1) -> None:
 
 
 @pytest.fixture(autouse=True)
-def short_exit_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the time that every test of a lone exit has to wait."""
-    monkeypatch.setenv("HPCTRAIN_EXIT_TIMEOUT", "5")
+def long_exit_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the other ranks finish after one has exited with an error, on a slow machine too."""
+    monkeypatch.setenv("HPCTRAIN_EXIT_TIMEOUT", "2m")
+
+
+@pytest.fixture
+def short_exit_timeout(long_exit_timeout: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """End the other ranks soon, for a test in which they wait for the exited one forever."""
+    monkeypatch.setenv("HPCTRAIN_EXIT_TIMEOUT", "1")

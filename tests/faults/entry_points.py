@@ -23,6 +23,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 import hpctrain
+from tests.support import job_clock
 from tests.support.framework_imports import import_frameworks
 
 FAULT, HOME = os.environ["FAULT"], Path(os.environ["GUARDS_HOME"])
@@ -48,13 +49,17 @@ def inject(model):
         while "entry_points.py" not in "".join(map(Path.read_text, HOME.glob("*.err"))):
             time.sleep(0.1)
     elif RANK == 1 and FAULT == "hang":
-        time.sleep(3600)
+        job_clock.timer().get()
     elif RANK == 1 and FAULT in RAISED:
         raise RAISED[FAULT]
     elif RANK == 1 and FAULT in ("kill", "stop"):
+        (HOME / "rank-1").symlink_to(f"/proc/{os.getpid()}/status")
         os.kill(os.getpid(), signal.SIGKILL if FAULT == "kill" else signal.SIGSTOP)
     elif FAULT == "stop":
-        time.sleep(0.5)  # the all-reduce must start after the other rank has stopped
+        # The all-reduce must start after the other rank has stopped.
+        status = HOME / "rank-1"
+        while not status.exists() or "T (stopped)" not in status.read_text():
+            time.sleep(0.01)
     elif RANK == 1 and FAULT == "worker":
         for worker in multiprocessing.active_children():
             worker.kill()
@@ -223,6 +228,8 @@ def collate(items):
 
 def main(entry_point):
     import_frameworks(entry_point)
+    if FAULT == "hang":
+        job_clock.install()
     if FAULT == "late":
         change_directory()
         if importlib.util.find_spec("hpctrain.custom_loop.watchdog"):

@@ -1,4 +1,7 @@
-"""Models that misbehave on purpose, for fault tests: `model.kind = "misbehaving:name"`."""
+"""Models that misbehave on purpose, for fault tests: `model.kind = "misbehaving:name"`.
+
+Some jobs get a copy of this file alone, so it imports from `tests` only where it must.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,7 @@ class Misbehaving(nn.Module):
         file_bytes: Then let no file of this process grow beyond so many bytes; 0 for no limit.
         send: Then send this process the signal of that number; 0 for none.
         rank: Where it is sent.
+        time_limit_s: Then skip to shortly before this time limit; 0 to leave the clock alone.
     """
 
     def __init__(
@@ -53,10 +57,12 @@ class Misbehaving(nn.Module):
         file_bytes: int = 0,
         send: int = 0,
         rank: int = 0,
+        time_limit_s: float = 0.0,
     ) -> None:
         super().__init__()
         self._at, self._after, self._pause_s = at, after, pause_s
         self._file_bytes, self._send, self._rank = file_bytes, send, rank
+        self._time_limit_s = time_limit_s
         size = 1
         for length in spec.input_shape:
             size *= length
@@ -99,6 +105,10 @@ class Misbehaving(nn.Module):
             resource.setrlimit(resource.RLIMIT_FSIZE, (self._file_bytes, self._file_bytes))
         if self._send and launcher_rank() == self._rank:
             os.kill(os.getpid(), self._send)
+        if self._time_limit_s:
+            from tests.support.deadline import skip_to_time_limit
+
+            skip_to_time_limit(self._time_limit_s)
 
     def _delay(self, parameter: Tensor) -> None:
         time.sleep(self._delays.random() * self._jitter_s)
@@ -128,7 +138,9 @@ class NotANumber(Misbehaving):
 class Hangs(Misbehaving):
     def trouble(self, outputs: Tensor) -> Tensor:
         if self.steps == 5 and launcher_rank() == 1:
-            time.sleep(3600)
+            from tests.support import job_clock
+
+            job_clock.timer().get()
         return outputs
 
 

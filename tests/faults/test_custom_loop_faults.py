@@ -70,6 +70,7 @@ for step in range(10**9):
 """
 
 
+@pytest.mark.usefixtures("short_exit_timeout")
 def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
     done = run_ranks(2, "-c", ALONE)
     assert done.returncode == 3, done.stderr
@@ -85,9 +86,11 @@ def test_a_rank_that_leaves_with_an_error_ends_all(run_ranks):
     ],
 )
 def test_an_exit_inside_the_training_loop_marks_the_run_as_failed(
-    which, does, code, output, run_ranks, tmp_path
+    which, does, code, output, run_ranks, tmp_path, request
 ):
     """This holds for any rank, and for `raise SystemExit`, which calls no exception hook."""
+    if "exits with code" in output:
+        request.getfixturevalue("short_exit_timeout")
     script, run = tmp_path / "train.py", tmp_path / "run"
     ends = f"        if _epoch == 1 and {which}: {does}\n        optimizer.zero_grad()"
     script.write_text(SCRIPT.replace("        optimizer.zero_grad()", ends))

@@ -10,8 +10,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +20,7 @@ from hpctrain.runs import status_text
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
-from tests.faults.conftest import HPCTRAIN, ROOT, Job, Jobs, wait_for_steps
+from tests.faults.conftest import HPCTRAIN, HPCTRAIN_ON_JOB_CLOCK, ROOT, Job, Jobs, wait_for_steps
 from tests.support.needs import why_no_horovod
 from tests.support.recorded import lines, losses
 
@@ -55,7 +53,8 @@ def assert_continues_exactly(jobs: Jobs, run: Path, config: str, undisturbed: Pa
 
 def train_once(tmp_path_factory: pytest.TempPathFactory, name: str, *args: Any, **kw: Any) -> Path:
     """The folder of a run that all workers of pytest-xdist share, for reading."""
-    folder = tmp_path_factory.getbasetemp().parent / name
+    own = tmp_path_factory.getbasetemp()
+    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / name
     with open(folder.with_suffix(".lock"), "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "run").exists():
@@ -117,8 +116,9 @@ def test_a_stop_request_checkpoints_exits_75_and_resumes_bitwise(jobs, undisturb
 
 def test_a_run_saves_and_stops_before_its_walltime(jobs):
     run = jobs.folder / "run"
-    slow = CALM + "sleep_s = 1.0\n"
-    assert_stopped(jobs.start(2, "--out", str(run), "--walltime", "20s", config=slow), run)
+    job = jobs.start(2, "--out", str(run), "--walltime", "1h", config=when(5, time_limit_s=3600))
+    assert_stopped(job, run)
+    assert "by the deadline" in job.text()
 
 
 def test_killed_rank_ends_the_job_and_resume_loses_no_step(jobs, undisturbed):
@@ -161,6 +161,7 @@ def test_an_exception_on_one_rank_is_reported_once_and_ends_all(jobs):
     assert "rank 1/3" in text
 
 
+@pytest.mark.usefixtures("short_exit_timeout")
 def test_rank_that_exits_alone_ends_all(jobs):
     job = jobs.start(2, config='[model]\nkind = "misbehaving:exits"\n')
     assert job.wait() == 3, job.text()
@@ -178,20 +179,13 @@ def test_loss_that_is_not_finite_stops_before_the_update(jobs):
     assert json.loads((run / "status.json").read_text())["state"] == "failed"
 
 
-@pytest.fixture
-def quick_folder(tmp_path: Path) -> Iterator[Path]:
-    """In memory where that can be had: a disk that is busy for seconds must not be what stalls."""
-    memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else tmp_path
-    with tempfile.TemporaryDirectory(dir=memory) as name:
-        yield Path(name)
-
-
-def test_stalled_rank_is_named_and_ends_the_job(quick_folder, jobs):
+def test_stalled_rank_is_named_and_ends_the_job(jobs):
+    jobs.program = HPCTRAIN_ON_JOB_CLOCK
     stalled = [
         jobs.start(
             3,
             "--out",
-            str(quick_folder / backend),
+            backend,
             config=f'[model]\nkind = "misbehaving:hangs"\n[exchange]\ndense_backend = "{backend}"\n'
             "[watchdog]\nheartbeat_s = 0.2\nwarn_s = 6\nabort_s = 12\n",
         )
@@ -207,6 +201,7 @@ def test_stalled_rank_is_named_and_ends_the_job(quick_folder, jobs):
 
 def test_hung_data_loading_ends_the_job_but_slow_loading_does_not(jobs):
     """All others wait for the rank that reads."""
+    jobs.program = HPCTRAIN_ON_JOB_CLOCK
     watched = "[train]\nsteps = 2\n[watchdog]\nheartbeat_s = 0.2\nwarn_s = 4\nabort_s = 8\n"
     pauses = "pauses = 30\npause_s = 0.5\n"
     never = jobs.start(2, config=f'{watched}[data]\nkind = "slow_data:never"\n')

@@ -18,7 +18,7 @@ from hpctrain.runs.account.run_account import read_account
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.status import read_status
 from hpctrain.transport.failure_detection.failure_reports import read_reports
-from tests.faults.conftest import HPCTRAIN, ROOT
+from tests.faults.conftest import HPCTRAIN, HPCTRAIN_ON_JOB_CLOCK, ROOT
 from tests.support.needs import framework_params
 from tests.support.recorded import lines
 
@@ -62,6 +62,8 @@ class Run:
                 abort_s=20 if fault == "hang" else 0,
             )
             (self.jobs.folder / "run.toml").write_text(config)
+            if fault == "hang":
+                self.jobs.program = HPCTRAIN_ON_JOB_CLOCK
             argv = ["train", "run.toml", "--out", "run", "--resume", "auto"]
         else:
             script = str(ROOT / "tests/faults/entry_points.py")

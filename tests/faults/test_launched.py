@@ -54,7 +54,9 @@ FAILURES = {
 
 
 @pytest.mark.parametrize(("then", "code", "message"), FAILURES.values(), ids=FAILURES)
-def test_a_failing_rank_takes_all_down_with_its_code(then: str, code: int, message: str, run_ranks):
+def test_a_failing_rank_takes_all_down_with_its_code(then, code, message, run_ranks, request):
+    if request.node.callspec.id == "one rank exits":
+        request.getfixturevalue("short_exit_timeout")
     done = run_ranks(2, "-c", start_and(then))
     assert done.returncode == code, done.stderr
     assert message in done.stderr

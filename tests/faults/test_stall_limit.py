@@ -4,10 +4,16 @@ from __future__ import annotations
 
 import json
 
+from tests.faults.conftest import HPCTRAIN_ON_JOB_CLOCK
+
 SCRIPT = """
-import multiprocessing, sys, time, torch
+import multiprocessing, sys, torch
 import torch.distributed as dist
 import hpctrain
+from tests.support.job_clock import install, timer
+
+clock = install()
+loading_s = float(sys.argv[1])
 
 class Samples:
     def __len__(self):
@@ -15,27 +21,32 @@ class Samples:
 
     def __getitem__(self, index):
         if index == 2 and (rank := multiprocessing.parent_process()):
-            rank.join(float(sys.argv[1]))  # a sleep that does not outlast a warm-started rank
+            while clock.monotonic() < loading_s and rank.is_alive():
+                rank.join(0.01)
         return torch.ones(2)
 
 def evaluate():
-    for index in range(90):
-        time.sleep(0.1)
+    for index in range(30):
+        timer(0.25).get()
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-loader = torch.utils.data.DataLoader(Samples(), num_workers=int(sys.argv[1] != "0"))
+loader = torch.utils.data.DataLoader(Samples(), num_workers=int(loading_s > 0))
 track = hpctrain.track(model, optimizer, loader=loader)
 for epoch in (range if "plain" in sys.argv else track.epochs)(1):
     for index, x in enumerate(loader):
         optimizer.zero_grad()
         model(x).sum().backward()
         optimizer.step()
+        if loading_s and index == 1:
+            timer(loading_s, inside="_try_get_data")
         if "evaluate" in sys.argv and index == 1 and track.rank == 0:
             evaluate()
-    time.sleep(5 * ("evaluate" in sys.argv))
-time.sleep(5 * ("plain" in sys.argv))
+    if "evaluate" in sys.argv:
+        timer(5).get()
+if "plain" in sys.argv:
+    timer(5).get()
 """
 STALLED = "no rank has shown life for 3 s (--stall)"
 
@@ -71,6 +82,7 @@ def test_evaluation_on_rank_0_and_work_after_the_last_step_are_not_stalls(jobs):
 
 
 def test_a_configured_run_obeys_the_limit(jobs):
+    jobs.program = HPCTRAIN_ON_JOB_CLOCK
     job = jobs.start(2, config='[model]\nkind = "misbehaving:hangs"\n', HPCTRAIN_STALL="3")
     assert job.wait() == 71, job.text()
     assert STALLED in job.text()

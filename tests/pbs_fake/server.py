@@ -74,7 +74,7 @@ class Pbs:
                 "#!/bin/sh\n"
                 f"PYTHONPATH={shlex.quote(str(Path(__file__).resolve().parents[1]))} "
                 f"PBS_FAKE={shlex.quote(str(root))} "
-                f'exec {shlex.quote(sys.executable)} -m pbs_fake.commands {name} "$@"\n'
+                f'exec {shlex.quote(sys.executable)} -S -m pbs_fake.commands {name} "$@"\n'
             )
             program.chmod(0o755)
         return cls(root)

@@ -183,6 +183,9 @@ class Runner:
         if report.failed:
             self.collection_errors += f"{report.nodeid}\n{report.longreprtext}\n"
 
+    def pytest_deselected(self, items: list[pytest.Item]) -> None:
+        self.unselected += len(items)
+
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
@@ -197,7 +200,6 @@ class Runner:
                 item.add_marker(pytest.mark.timeout(0))  # this runner's own watch ends all ranks
         if dropped:
             items[:] = selected
-            self.unselected = len(dropped)
             config.hook.pytest_deselected(items=dropped)
 
     @pytest.hookimpl(tryfirst=True)

@@ -13,7 +13,10 @@ from hpctrain.compat import torch_compat
 from hpctrain.exchange import Dense
 from tests.support.needs import needs_horovod
 
-pytestmark = pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:Using backward.* with create_graph"),
+]
 
 # Each training starts with a garbage collection, which skips what was imported before the tests.
 torch_compat.import_dynamo()

@@ -32,7 +32,7 @@ from tests.support.fake_gpu_ddp import one_gpu_with_ddp
 
 world = ddp_scripts.world
 folder = ddp_scripts.folder
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.slow, pytest.mark.ranks(2)]
 
 EXCHANGES = {
     "dense": Dense(bucket_mib=0.005),

@@ -18,7 +18,7 @@ from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.topology import Topology
 from tests.support.golden_run import MLP
 
-pytestmark = pytest.mark.ranks(2)
+pytestmark = [pytest.mark.slow, pytest.mark.ranks(2)]
 
 
 @pytest.fixture

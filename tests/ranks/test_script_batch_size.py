@@ -28,6 +28,8 @@ from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, Script, dataset, step_lines, vector
 from tests.support.batch_inputs import make_noise, make_times
 
+pytestmark = pytest.mark.slow
+
 world, folder = ddp_scripts.world, ddp_scripts.folder
 
 

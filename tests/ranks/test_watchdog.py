@@ -17,6 +17,8 @@ from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 from tests.support.watchdog_clock import HEARTBEAT_S, WatchdogClock
 
+pytestmark = pytest.mark.slow
+
 
 def wait_until(condition: Callable[[], object], limit_s: float = 30.0) -> None:
     deadline_s = time.monotonic() + limit_s

@@ -15,17 +15,19 @@
     raises:KIND:NODE:CODE  reports a failure of that kind on NODE after step 5
 
 `hpctrain job-script` is the real one, but the script does not wait for the pauses that it orders.
+It runs as a fork of a server that has imported it, unless the test is marked cold.
 """
 
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
-import sysconfig
 from pathlib import Path
 
 from tests.support.isolation import system_path
+from tests.warm_start import warm_environment_without_torch
 
 HPCTRAIN = r"""#!/bin/bash
 [ "$1" != job-script ] || exec job-script "${@:2}"
@@ -93,8 +95,8 @@ exit "$(cat "$FAKE/${0##*/}-code" 2>/dev/null || echo 0)"
 
 JOB_SCRIPT = f"""#!/bin/bash
 set -o pipefail
-{sys.executable} -S -c 'import sys
-sys.path += ["{Path(__file__).parents[2]}", "{sysconfig.get_path("purelib")}"]
+set -a; source "${{0%/*}}/job-script.env"
+{sys.executable} -c 'import sys
 from hpctrain.launch.restart.command import answer_job_script
 sys.exit(answer_job_script(sys.argv[1:]))' "$@" | sed 's/pause_s=[0-9]*/pause_s=0/'
 """
@@ -119,6 +121,9 @@ class FakePrograms:
         programs |= {"job-script": JOB_SCRIPT, "scontrol": COMMAND, "scancel": COMMAND}
         for name, text in programs.items():
             self.add(name, text)
+        variables = warm_environment_without_torch("hpctrain.launch.restart.command")
+        assignments = [f"{name}={shlex.quote(value)}\n" for name, value in variables.items()]
+        (self.bin / "job-script.env").write_text("".join(assignments))
 
     def add(self, name: str, text: str = COMMAND) -> None:
         """Add a fake program; by default one that only records its arguments."""
@@ -185,5 +190,5 @@ class FakePrograms:
     def run(self, script: str, cwd: Path, **extra: object) -> tuple[int, str]:
         """Run a job script to its end; return its exit code and output."""
         process = self.start(script, cwd, **extra)
-        output, _ = process.communicate(timeout=30)
+        output, _ = process.communicate(timeout=300)
         return process.returncode, output

@@ -55,7 +55,7 @@ def check(folder, attempt):
 """
 
 
-def test_the_newest_complete_checkpoint_loads_after_a_kill_at_a_random_moment(tmp_path):
+def test_the_newest_complete_checkpoint_loads_after_a_kill_at_a_random_moment(disk_path):
     """SIGKILL at random moments of an endless series of saves; nothing good is ever lost."""
     done = run_python(
         SAVER
@@ -86,12 +86,12 @@ while kills < 40 or kills_within < 10 or last < 5:
     wait_s *= 1.3 if now == last else 0.9  # whatever the speed: some kills early, some late
     last = now
 """,
-        tmp_path,
+        disk_path,
     )
     assert done.returncode == 0, done.stderr
 
 
-def test_a_checkpoint_loads_after_a_kill_before_any_file_operation(tmp_path):
+def test_a_checkpoint_loads_after_a_kill_before_any_file_operation(disk_path):
     """Send SIGKILL at the n-th file operation of a checkpoint write, for every n."""
     done = run_python(
         SAVER
@@ -131,14 +131,14 @@ while True:
     kills += 1
 print(kills)
 """,
-        tmp_path,
+        disk_path,
     )
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) > 30
 
 
 @pytest.mark.parametrize("limit", [100, 40_000, 150_000])
-def test_a_failed_write_keeps_the_previous_checkpoint(tmp_path, limit):
+def test_a_failed_write_keeps_the_previous_checkpoint(disk_path, limit):
     """A file size limit makes the system itself fail writes half-way, as a full disk does."""
     done = run_python(
         SAVER
@@ -159,7 +159,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM
 one.save(3, parts(3))
 assert one.wait_for_save(lambda v: None).ok and check(folder, 1) == 3
 """,
-        tmp_path,
+        disk_path,
         limit,
     )
     assert done.returncode == 0, done.stderr

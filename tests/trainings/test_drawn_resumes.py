@@ -6,6 +6,7 @@ from torch.optim import lr_scheduler
 from tests.trainings.drawn_resumes import SCHEDULERS, check_seeds
 
 
+@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("first", range(0, 64, 16))
 def test_interrupted_scripts_end_as_plain_ones(first):
     faults, counts = check_seeds(range(first, first + 16))

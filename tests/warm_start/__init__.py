@@ -87,6 +87,12 @@ def warm_environment(folder: Path, modules: Iterable[str] = ()) -> dict[str, str
     return {"WARM_START": str(folder), "WARM_IMPORTS": " ".join([*PRELOADED, *modules])}
 
 
+def warm_environment_without_torch(module: str) -> dict[str, str]:
+    """Return the variables that preload only one module, or none if this test starts cold."""
+    folder = os.environ.get("WARM_START")
+    return {"WARM_START": folder, "WARM_IMPORTS": module} if folder else {}
+
+
 def count_starts(folder: Path) -> collections.Counter[str]:
     """Count the starts so far: "warm", "server", and each reason for a cold one."""
     log = folder / "starts"

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -20,7 +20,6 @@ from typing import Any
 from hpctrain.errors import check_format_version, warn_user
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.lock.lease import latest_lock_number
-from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.runs.node_hours import JobNodeUsage, current_job_node_usage
 from hpctrain.runs.status import get_job_number, parse_job_number
 from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
@@ -59,7 +58,7 @@ def find_submission_time_s() -> float | None:
     if not reports:
         return None
     with suppress(OSError, KeyError, TypeError, ValueError):
-        lines = read_jsonl(Path(reports).with_name(_SUBMISSIONS_FILE))
+        lines = _read_lines(Path(reports).with_name(_SUBMISSIONS_FILE))
         times_s = {line["job"]: float(line["time_s"]) for line in lines}
         return times_s.get(get_job_number())
     return None
@@ -87,11 +86,18 @@ def read_launch_ends(run: Path) -> list[LaunchEnd]:
     adapter = TypeAdapter(LaunchEnd)
     ends = []
     with suppress(OSError):  # the run was not submitted
-        for line in read_jsonl(run / _LAUNCHES_FILE):
+        for line in _read_lines(run / _LAUNCHES_FILE):
             check_format_version(line.get("format"), _FORMAT, run / _LAUNCHES_FILE)
             with suppress(ValueError):
                 ends.append(adapter.validate_python(line))
     return ends
+
+
+def _read_lines(path: Path) -> Iterator[dict[str, Any]]:
+    # A job script only writes these files, and should not wait for the import of the parser.
+    from hpctrain.runs.metrics.jsonl import read_jsonl
+
+    return read_jsonl(path)
 
 
 def _append_line(path: Path, line: Mapping[str, Any]) -> None:

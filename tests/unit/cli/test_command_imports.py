@@ -40,7 +40,8 @@ def test_run_starts_the_script_without_importing_another_command():
 
 @pytest.mark.cold
 @pytest.mark.parametrize(
-    ("command", "unneeded"), [("job-script", "typer"), ("run --ddp true", "numpy")]
+    ("command", "unneeded"),
+    [("job-script", "typer"), ("job-script", "pydantic_core"), ("run --ddp true", "numpy")],
 )
 def test_a_restart_does_not_wait_for_unneeded_imports(command, unneeded):
     argv = [sys.executable, "-X", "importtime", "-m", "hpctrain", *command.split()]

@@ -32,6 +32,7 @@ def login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakePrograms:
     for name, value in fakes.batch_environment(HOME=tmp_path / "home").items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("PATH", f"{fakes.bin}:/bin")
+    monkeypatch.delenv("WARM_START", raising=False)  # no process here needs torch
     monkeypatch.setattr(
         "shutil.which", lambda name, path=None: name if (fakes.bin / name).exists() else None
     )

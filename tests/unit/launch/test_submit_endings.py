@@ -20,6 +20,8 @@ from hpctrain.runs.run_folder import RunFolder
 from tests.support.ending_job import JOB, SLURM
 from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, FakePrograms
 
+pytestmark = pytest.mark.slow
+
 
 class ScriptSandbox(FakePrograms):
     """A folder in which job scripts run against fake programs and prepared status files."""
@@ -71,7 +73,6 @@ def without_sleeps(script: str) -> str:
     return script.replace("sleep 10\n", "sleep 0.1\n")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
 def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     """PALS and srun with pmi2 hide the code, and Open MPI's mpirun may crash at the end."""
@@ -86,7 +87,6 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     assert runs.recorded_argv("scontrol") == ["requeue", "7"] * 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("after_s", "waits"), [(0, 30), (3590, 2)])
 def test_launcher_that_hangs_after_the_ranks_exit_is_killed(runs, after_s, waits):
     """The kill comes early enough for the job to requeue itself before its time limit."""
@@ -157,7 +157,6 @@ def test_run_killed_without_an_exit_code_counts_as_failed(runs, monkeypatch):
     assert runs.n_launches == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lives", "job", "again"), [(True, "8", 0), (False, "8", 1), (True, "7", 1)]
 )
@@ -239,7 +238,6 @@ def test_requeue_is_retried_on_a_busy_scheduler(after_stop, runs):
     assert "not requeued" not in output
 
 
-@pytest.mark.slow
 def test_a_scheduler_that_never_answers_is_reported(runs):
     (runs.folder / "scontrol-code").write_text("1")
     runs.plan(75)

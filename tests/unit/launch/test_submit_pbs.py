@@ -20,8 +20,6 @@ from hpctrain.runs.schedulers.registry import SCHEDULERS
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 
-pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
-
 CONFIG = str(Path(__file__).resolve().parents[3] / "configs" / "digits.toml")
 
 
@@ -41,6 +39,7 @@ def pbs(tmp_path: Path, fakes: FakePrograms, monkeypatch: pytest.MonkeyPatch) ->
         kill_delay_s=0.5,
     )
     monkeypatch.setenv("PATH", f"{server.root / 'bin'}:{fakes.bin}:{os.environ['PATH']}")
+    monkeypatch.delenv("WARM_START", raising=False)  # the commands of PBS need no torch
     monkeypatch.setenv("FAKE", str(tmp_path))  # the login node's calls are not the job's
     monkeypatch.setattr("hpctrain.launch.job_mpi.query_mpi_library", lambda _: "Open MPI")
     monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
@@ -79,6 +78,7 @@ def statuses(pbs: Pbs) -> list[int | None]:
 
 
 @pytest.mark.slow
+@pytest.mark.cold  # one real start of `hpctrain job-script` under this scheduler
 def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     fakes.plan("saves:75", "saves:75", 0)
     assert submit("--nodes", "2", "--ranks-per-node", "2", "--cpus-per-rank", "2") == (0, "")

@@ -192,6 +192,7 @@ def test_a_requeued_job_avoids_the_failed_node_if_it_can(has_other_nodes, fakes,
     assert fakes.recorded_argv("scontrol")[2 + len(update) :] == ["requeue", "7"]
 
 
+@pytest.mark.cold  # one real start of `hpctrain job-script` under this scheduler
 def test_a_chain_passes_on_the_excluded_nodes(fakes, tmp_path):
     fakes.add("squeue", "#!/bin/bash\n[[ $* != *%x ]] || echo old")
     fakes.plan("lost:n2", "lost:n2", 75)

@@ -15,6 +15,8 @@ from hpctrain.launch.submit_options import make_submit_request
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = replace(JOB, user_argv=("train.py",))
 ANSWERS = """#!/bin/bash
 echo "$*" >>"$FAKE/questions"
@@ -164,7 +166,6 @@ def test_neither_a_success_nor_an_earlier_failure_starts_the_grace_period(fakes,
     assert "--kill-on-bad-exit=0 --wait=0 " in log
 
 
-@pytest.mark.slow
 @pytest.mark.cold
 def test_a_silent_program_prints_its_stack_and_is_ended(fakes, tmp_path):
     (tmp_path / "train.py").write_text("import time\nopen('up', 'w').close(); time.sleep(60)")
@@ -185,7 +186,6 @@ def test_a_program_that_prints_or_is_tracked_is_left_alone(life, fakes):
     assert "stalled=no launcher_code=0" in (fakes.folder / "questions").read_text()
 
 
-@pytest.mark.slow
 def test_sigterm_that_also_kills_the_launcher_does_not_hang_the_script(fakes, tmp_path):
     fakes.add("srun", "#!/bin/bash\n/bin/sleep 0.05\nkill $PPID $$\n")
     other_child = "tail -f --pid=$$ /dev/null &>/dev/null &"

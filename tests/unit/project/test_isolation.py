@@ -87,7 +87,7 @@ def test_launched_ranks_start_in_the_working_directory_of_their_test(run_ranks):
 
 
 @pytest.mark.parametrize("horovod", [True, False])
-def test_ci_begins_with_the_commands_of_the_readme_and_requires_horovod(horovod, tmp_path):
+def test_ci_begins_with_the_linter_and_the_readme_and_requires_horovod(horovod, tmp_path):
     (tmp_path / ".ci").mkdir()
     script = shutil.copy(ROOT / ".ci" / "run", tmp_path / ".ci")
     write_program(tmp_path / "bin" / "make", 'echo "$*" >>targets; [ "$1" != check ]')
@@ -97,6 +97,6 @@ def test_ci_begins_with_the_commands_of_the_readme_and_requires_horovod(horovod,
     done = subprocess.run(
         [script], env=os.environ | {"PATH": path}, capture_output=True, text=True, timeout=60
     )
-    assert (tmp_path / "targets").read_text().split()[:2] == ["demo", "test"]
+    assert (tmp_path / "targets").read_text().split()[:3] == ["lint", "demo", "test"]
     assert done.returncode == 1
     assert f"FAILED in stage '{'check and docs' if horovod else 'horovod'}'" in done.stderr
