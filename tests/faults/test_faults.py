@@ -136,6 +136,7 @@ def saved(run: Path) -> str:
     return f"{run}/checkpoints/step-????????"
 
 
+@pytest.mark.ci_cases("asynchronous")
 @pytest.mark.parametrize("asynchronous", [False, True], ids=["synchronous", "asynchronous"])
 def test_a_killed_replica_ends_the_job_and_the_run_resumes(jobs, asynchronous):
     run = jobs.folder / "run"

@@ -99,6 +99,7 @@ def test_a_killed_data_worker_ends_the_attempt_with_a_code_that_is_retried(run):
     assert (code, run.status.exit_code) == (71, 71), output
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize(
     ("kind", "expected", "text"),
     [("error", 70, "KeyError: 'label'"), ("io", 71, "Input/output error"), ("device", 71, "ECC")],

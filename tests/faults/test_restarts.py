@@ -73,7 +73,9 @@ def test_a_bug_costs_one_more_attempt_and_status_shows_its_traceback(fakes, tmp_
         ("def broken(:", (70, 1)),
         ("raise SystemExit(3)", (3, 1)),
         ("raise OSError(5, 'Input/output error')", (71, 3)),
-        ("raise RuntimeError('No CUDA GPUs are available')", (71, 3)),
+        pytest.param(
+            "raise RuntimeError('No CUDA GPUs are available')", (71, 3), marks=pytest.mark.release
+        ),
         ("import subprocess, sys; subprocess.run([sys.executable, '-c', '1 / 0'])", (0, 1)),
         pytest.param(TRAINING.format("exit(71)"), (71, 1), id="exit in training"),
         pytest.param(TRAINING.format("pass") + "1 / 0", (70, 2), id="after the last step"),
@@ -174,6 +176,7 @@ def test_a_spare_replaces_a_failed_gpu_under_pbs(site, hosts, fakes, tmp_path):
     assert (code, (fakes.folder / "hosts").read_text()) == (0, hosts), log
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("broken", [2, 127])
 @pytest.mark.parametrize(
     ("plan", "requeues"),

@@ -26,6 +26,9 @@ def test_a_mistake_is_named_with_its_line(name, tmp_path):
     assert mistake.at in script.read_text().splitlines()[int(line) - 1]
 
 
+@pytest.mark.ci_cases(
+    "sound/by_horovod", "sound/image", "sound/patience", "sound/windows", "own/finetune", "own/gan"
+)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda path: f"{path.parent.name}/{path.stem}")
 def test_a_correct_script_passes(script, tmp_path):
     result = run_verify(script, tmp_path)

@@ -40,9 +40,20 @@ def wait_until_gone(pid):
         time.sleep(0.02)
 
 
-def test_torch_is_preloaded_but_hpctrain_and_mpi4py_are_not(is_warm):
+def test_torch_is_preloaded_but_hpctrain_and_mpi4py_are_not_visible(is_warm):
     process = python("print([name in sys.modules for name in ('torch', 'hpctrain', 'mpi4py')])")
     assert process.communicate()[0] == f"[{is_warm}, False, False]\n"
+
+
+def test_importing_hpctrain_has_its_usual_effects(is_warm, tmp_path):
+    code = """
+plain_exit = sys.exit
+os.chdir(sys.argv[1])
+from hpctrain.custom_loop.core import env_vars
+from hpctrain.runs.environment_info import ARGV
+print(sys.exit is plain_exit, env_vars._AT_IMPORT, ARGV[1], "hpctrain.trainer" in sys.modules)
+"""
+    assert python(code, tmp_path).communicate()[0] == f"False {tmp_path} {tmp_path} {is_warm}\n"
 
 
 @pytest.mark.parametrize(

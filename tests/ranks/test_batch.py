@@ -36,6 +36,7 @@ def plan(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines()]
 
 
+@pytest.mark.ci_ranks(3)
 @pytest.mark.ranks(1, 3)
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])
 def test_goodput_is_replayed_bitwise(comm, rank_tmp_path, backend):
@@ -52,6 +53,7 @@ def test_goodput_is_replayed_bitwise(comm, rank_tmp_path, backend):
     assert run(comm, tree, rank_tmp_path / "second") == first
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(2, 4)
 @pytest.mark.parametrize("kind", ["dense", "topk"])
 def test_noise_based_batch_sizes_are_the_same_after_a_resume(comm, rank_tmp_path, kind):

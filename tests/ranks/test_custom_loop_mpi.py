@@ -39,6 +39,7 @@ def test_ranks_reach_the_weights_of_a_single_process_with_horovod(comm):
     check_all(comm, "horovod")
 
 
+@pytest.mark.ci_cases("gan", "image", "language", "physics")
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
 def test_example_scripts_reach_the_weights_of_a_single_process(

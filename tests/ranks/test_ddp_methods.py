@@ -68,6 +68,7 @@ def test_a_dense_exchange_equals_ddps_own_all_reduce(world, folder, options):
     torch.testing.assert_close(vector(hooked), vector(plain), atol=2e-5, rtol=0)
 
 
+@pytest.mark.ci_cases("topk")
 @pytest.mark.parametrize("exchange", [INT4, TOPK], ids=["int4", "topk"])
 def test_compression_under_ddp_is_bitwise_identical_to_attach(world, folder, exchange):
     hooked = Script({"exchange": exchange}, SMALL_BUCKETS, epochs=1, discards=(4,))
@@ -82,6 +83,7 @@ def test_compression_under_ddp_is_bitwise_identical_to_attach(world, folder, exc
     assert torch.equal(vector(hooked.run(world, folder / "run")), vector(net))
 
 
+@pytest.mark.ci_cases("slice leaders", "both")
 @pytest.mark.parametrize(
     ("methods", "options"),
     [

@@ -90,6 +90,7 @@ def train_on_cpu(world, tmp_path_factory):
     return train
 
 
+@pytest.mark.ci_cases("dense", "mpi", "int4", "topk", "powersgd", "sparseloco", "batch")
 @pytest.mark.parametrize("name", METHODS)
 def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, train_on_cpu):
     """The script never selects its GPU, and creates DDP on a side stream, as Lightning does."""
@@ -107,6 +108,7 @@ def test_a_method_resumes_on_a_gpu_and_ends_as_on_the_cpu(world, folder, name, t
         assert on_gpu["noise_s2"] == pytest.approx(on_cpu["noise_s2"], rel=1e-3)
 
 
+@pytest.mark.ci_cases("dense", "int4", "topk")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_bfloat16_parameters_train_as_float32_ones_and_resume(world, folder, name, train_on_cpu):
     expected, _ = train_on_cpu(name)

@@ -48,6 +48,7 @@ LATE = [
 ]
 
 
+@pytest.mark.ci_ranks(2, 4)
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("row", ROWS, ids=str)
 def test_each_exchange_passes_the_contract_checks_under_mpi(
@@ -74,6 +75,11 @@ def test_topk_allgather_matches_the_reference_algorithm(
     topk.gather_is_the_textbook_algorithm(comm, row)
 
 
+@pytest.mark.ci_cases(
+    "gather-uint32-float32-update",
+    "exclusive-block16-sign-update",
+    "owner-block16-float16-update-adamw",
+)
 @pytest.mark.ranks(3)
 @pytest.mark.parametrize("row", [row for row in LATE if not isinstance(row.config, Auto)], ids=str)
 def test_delaying_ranks_does_not_change_the_result(row: ExchangeCase, comm: Communicator) -> None:

@@ -256,6 +256,7 @@ def test_shards_are_accessed_only_at_sync_steps(comm, mesh, monkeypatch):
     assert counts == [0, 0, 2, 0, 0, 2]
 
 
+@pytest.mark.ci_cases("sparseloco")
 @pytest.mark.parametrize(
     "rule",
     [
@@ -394,6 +395,7 @@ def tracked(kind, mesh, comm, out, stop_at=None):
     return torch.cat([p.detach().full_tensor().flatten() for p in model.parameters()])
 
 
+@pytest.mark.ci_cases("topk")
 @pytest.mark.parametrize("kind", ["track", "topk", "average"])
 def test_a_sharded_model_resumes_bitwise(comm, mesh, kind, tmp_path_factory):
     """Each rank saves its part; with `track` the script's own mesh is all there is."""
@@ -445,6 +447,9 @@ def evaluating(kind, when, mesh, comm, out, steps):
     return steps_run, evaluate(model)
 
 
+@pytest.mark.ci_cases(
+    "track-before the entry point", "dense-before the loop", "average-after each step"
+)
 @pytest.mark.parametrize("when", ["before the entry point", "before the loop", "after each step"])
 @pytest.mark.parametrize("kind", ["track", "dense", "average"])
 def test_an_evaluation_changes_no_checkpoint(comm, mesh, kind, when, tmp_path_factory):
@@ -494,6 +499,7 @@ def on_device(device, kind, mesh, comm, out, steps):
     return steps_run, full.cpu()
 
 
+@pytest.mark.ci_cases("int4", "average")
 @pytest.mark.filterwarnings("ignore:FSDP2.* returned a view")  # as all simulated results are
 @pytest.mark.parametrize("kind", ["track", "dense", "int4", "topk", "average"])
 def test_a_sharded_model_on_a_gpu_resumes_and_matches_the_cpu(

@@ -14,6 +14,7 @@ world, folder = ddp_scripts.world, ddp_scripts.folder
 pytestmark = pytest.mark.ranks(4)
 
 
+@pytest.mark.ci_cases("exchange0")
 @pytest.mark.parametrize("exchange", [Topk(density=0.1, dense_below=100), Dense(wire_dtype="int4")])
 def test_a_resumed_script_keeps_its_groups_on_the_same_nodes(exchange, world, folder, monkeypatch):
     nodes = world.duplicate()

@@ -74,6 +74,7 @@ def step_values(folder: Path, key: str) -> list[Any]:
     return [line[key] for line in lines if line["kind"] == "step"]
 
 
+@pytest.mark.ci_cases("group", "topk-clipped")
 @pytest.mark.parametrize("case", CASES)
 def test_horovod_equals_mpi_to_rounding_and_resumes_bitwise(case, comm, rank_tmp_path):
     node_of, tables = CASES[case]

@@ -152,6 +152,7 @@ def test_a_parameter_may_begin_to_train_in_any_pass_of_an_update(world, folder, 
     assert shift.item() == pytest.approx(-0.1 * (9 - at_step) / 3)
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(1, 2, 4)
 def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
     policy = NormTest(batch_max=256, eta=0.3, measure="on", metric="optimizer", check_every=2)
@@ -166,6 +167,7 @@ def test_a_measured_batch_size_resumes_with_the_same_bits(world, folder):
     assert all(size % sizes[0] == 0 for size in sizes)
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(1, 2)
 def test_the_diversity_policy_resumes_bitwise(world, folder):
     script = Script({"batch": Diversity(batch_max=16, delta=1.0)}, epochs=4 * world.size)
@@ -248,6 +250,7 @@ def compute_exact_diversity(n):
     return float(each.square().sum(1).mean() / each.mean(0).square().sum())
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(1, 2)
 @pytest.mark.parametrize("entry", ["ddp", "accumulated", "no loader", "fsdp"])
 def test_the_measured_diversity_is_the_exact_one(world, folder, entry, monkeypatch):

@@ -33,6 +33,7 @@ def under(rule: dict[str, Any], **tables: Any) -> dict[str, Any]:
     return tree
 
 
+@pytest.mark.ci_ranks(2, 3)
 @pytest.mark.ranks(1, 2, 3, 4)
 @pytest.mark.parametrize("name", rules.CASES)
 def test_sync_rules_match_their_reference_formulas(name: str, comm: Communicator) -> None:
@@ -44,6 +45,7 @@ def test_two_level_averaging_matches_its_reference_formula(comm: Communicator) -
     rules.two_level_averaging_equals_textbook(comm)
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("rule", ASYNCHRONOUS, ids=lambda rule: rule["kind"])
 def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
@@ -58,6 +60,7 @@ def test_asynchronous_runs_end_together(rule, comm, rank_tmp_path):
     assert outcome.results["accuracy"] > 0.5
 
 
+@pytest.mark.ci_cases("leader")
 @pytest.mark.ranks(4)
 @pytest.mark.parametrize("rule", ASYNCHRONOUS, ids=lambda rule: rule["kind"])
 def test_asynchronous_replicas_of_two_ranks_each_train_to_completion(rule, comm, rank_tmp_path):

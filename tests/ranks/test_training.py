@@ -48,6 +48,7 @@ def test_losses_equal_the_golden_ones(comm, rank_tmp_path, backend):
     assert losses[: len(golden)] == pytest.approx(golden, rel=1e-12, abs=0)
 
 
+@pytest.mark.ci_ranks(2, 3)
 @pytest.mark.ranks(2, 3, 4)
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])
 def test_resume_is_bitwise_identical_despite_random_delays(comm, rank_tmp_path, backend):
@@ -67,6 +68,7 @@ def test_resume_is_bitwise_identical_despite_random_delays(comm, rank_tmp_path, 
         assert files[0].read_bytes() == files[1].read_bytes()
 
 
+@pytest.mark.ci_ranks(2)
 @pytest.mark.ranks(2, 3)
 @pytest.mark.parametrize("wire", ["float16", "bfloat16"])
 @pytest.mark.parametrize("backend", [HOROVOD, "mpi"])

@@ -130,6 +130,7 @@ def draw_allocation(draw):
     return leaves
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_no_drawn_allocation_needs_much_more_memory_than_flat_topk():
     draw = random.Random(0)
@@ -233,6 +234,7 @@ def train(method, out, steps):
     return digest([placed.tensor.tolist() for placed in state.tensors.values()])
 
 
+@pytest.mark.ci_cases("method0", "script")
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [TOPK, INT4, ROUNDS, "script"])
 def test_a_resumed_run_keeps_its_groups_on_the_same_nodes(method, leaves, tmp_path, monkeypatch):

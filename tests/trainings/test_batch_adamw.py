@@ -61,6 +61,7 @@ def test_a_scheduled_batch_size_resumes_with_the_same_bits(tree, tmp_path):
     assert parameters(parts) == parameters(reference.folder)
 
 
+@pytest.mark.ci_cases("groups", "sketch")
 @pytest.mark.parametrize(
     ("tables", "nodes"),
     [({}, [0, 1]), (MUON, [0, 0]), ({}, [0]), (REPLICAS, [0, 1])],

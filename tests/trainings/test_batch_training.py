@@ -49,6 +49,7 @@ EXCHANGES: dict[str, dict[str, Any]] = {
 RULE = {"kind": "average", "every": 4}
 
 
+@pytest.mark.ci_cases("topk", "delayed", "node")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_a_noise_based_policy_resizes_and_resumes_bitwise_with_every_exchange(name, tmp_path):
     """The policy uses no step times, which would differ between the runs."""
@@ -73,6 +74,7 @@ def test_a_noise_based_policy_resizes_and_resumes_bitwise_with_every_exchange(na
     assert parameters(parts) == parameters(reference.folder)
 
 
+@pytest.mark.ci_cases("dense-1", "topk-2")
 @pytest.mark.parametrize(("name", "size"), [("dense", 1), ("dense", 2), ("topk", 2), ("local", 2)])
 def test_the_diversity_policy_grows_the_batch_and_resumes_bitwise(
     name, size, tmp_path, monkeypatch
@@ -100,6 +102,7 @@ def test_noise_measurement_is_refused_with_asynchronous_rules(tmp_path):
         train(tree, 2, tmp_path / "run")
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 @settings(
     max_examples=5, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -129,6 +132,7 @@ def test_any_sequence_of_batches_is_repeated_bitwise(size, data, tmp_path_factor
     assert losses(folder / "first") == losses(folder / "second")
 
 
+@pytest.mark.release
 def test_a_run_by_measured_times_is_replayed_bitwise(tmp_path):
     batch = {"kind": "goodput", "batch_global": 8, "batch_max": 256, "check_every": 5}
     tree = TREE | {"batch": batch, "lr": {"kind": "adascale", "base": 0.05, "reference_batch": 8}}

@@ -87,6 +87,7 @@ def files_of(folder: Path) -> dict[str, Any]:
     return {str(path): hash_file(path) for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("ranks", [1, 2, 3])
 def test_the_first_branch_reproduces_the_losses_of_the_run(ranks, tmp_path):
     folder = train(DIGITS, ranks, tmp_path / "run")

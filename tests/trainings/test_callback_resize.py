@@ -104,6 +104,7 @@ FITS = [
 ]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("fit", FITS)
 @pytest.mark.parametrize(
     ("old", "new", "accumulate", "stop_at"),

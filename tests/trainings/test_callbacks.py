@@ -109,6 +109,7 @@ FITS = [
 ]
 
 
+@pytest.mark.ci_cases("lightning-2", "transformers-0")
 @pytest.mark.parametrize(
     ("fit", "extra"),
     [

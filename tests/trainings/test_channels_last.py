@@ -104,6 +104,7 @@ def test_weights_and_gradients_keep_their_strides(layer, order):
     assert torch.equal(flat.views(flat.grads_P)[0], source.weight.grad)
 
 
+@pytest.mark.ci_cases("sharded", "fused", "spectral", "topk")
 @pytest.mark.parametrize("case", CASES)
 def test_a_resumed_run_keeps_its_memory_format(case, tmp_path):
     reference = {last: train(tmp_path / f"whole-{last}", case, last=last) for last in (True, False)}
@@ -157,6 +158,7 @@ def custom_loop(entry_point, folder, steps, *, last):
     return run_threads(1 if entry_point is None else 2, rank_program, only_waits=True)[0]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("last", [True, False])
 @pytest.mark.parametrize(
     "entry_point",

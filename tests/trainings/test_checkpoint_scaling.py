@@ -37,6 +37,7 @@ OTHER_METHODS = {
 }
 
 
+@pytest.mark.ci_cases("top-k")
 @pytest.mark.parametrize("case", scaling.CASES)
 def test_the_busiest_rank_reads_no_more_in_a_larger_job(tmp_path, case):
     small, large = (scaling.measure(case, ranks, tmp_path / str(ranks)) for ranks in (12, 20))
@@ -106,6 +107,7 @@ def test_a_script_resumes_from_a_compact_checkpoint_with_the_mean_of_its_replica
     assert after[1][0][0] - after[0][0][0] < 1.875  # the difference of an exact resume
 
 
+@pytest.mark.ci_cases("full")
 @pytest.mark.parametrize("case", ["4 bits", "top-k", "full"])
 def test_training_continues_from_a_compact_checkpoint_on_other_nodes(tmp_path, case):
     for steps, ranks in ((1, 8), (2, 8), (3, 4)):

@@ -94,6 +94,7 @@ def run_script(out, script, ranks=1):
     return run_threads(ranks, program)
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("factor", [1.0, 0.5])
 @pytest.mark.parametrize("is_plain", [False, True])
 def test_a_weight_change_after_the_loop_is_applied_once_across_relaunches(

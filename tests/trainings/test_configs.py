@@ -69,6 +69,9 @@ def case(path):
     return pytest.param(path, marks=marks, id=path.stem)
 
 
+@pytest.mark.ci_cases(
+    "a9a-logistic", "cifar-resnet20", "csv-table", "fields", "flagship", "full", "shakespeare-topk"
+)
 @pytest.mark.usefixtures("each_file_is_decompressed_once")
 @pytest.mark.parametrize("path", [case(path) for path in CONFIGS])
 def test_config_trains_three_steps(path, tmp_path, request):

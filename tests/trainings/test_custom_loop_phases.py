@@ -213,6 +213,14 @@ def a_critic(script: Script) -> None:
     attached.join()
 
 
+@pytest.mark.ci_cases(
+    "a_critic-5",
+    "two_phases-6",
+    "two_phases-8",
+    "steps_after_epochs-6",
+    "epochs_after_a_stream-5",
+    "steps_in_epochs-6",
+)
 @pytest.mark.parametrize(
     ("loop", "stop_at"),
     [
@@ -227,6 +235,13 @@ def test_several_loops_each_resume_at_their_position(tmp_path, loop, stop_at):
     assert_resumes(loop, tmp_path, stop_at)
 
 
+@pytest.mark.ci_cases(
+    "side_by_side-3",
+    "one_again_and_again-6",
+    "one_inside_the_other-1",
+    "many_inside_one-105",
+    "one_after_the_other-6",
+)
 @pytest.mark.parametrize(
     ("loop", "stop_at"),
     [

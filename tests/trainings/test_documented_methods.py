@@ -11,6 +11,7 @@ from contract.entry_points import DDP_ENTRY_POINTS, check_with_ddp
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
+@pytest.mark.ci_cases("track")
 @pytest.mark.parametrize("entry_point", DDP_ENTRY_POINTS)
 def test_the_examples_pass_the_contract(entry_point, run_ranks, tmp_path, monkeypatch):
     page = (DOCS / "development/add-a-method.md").read_text()

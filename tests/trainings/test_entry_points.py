@@ -78,6 +78,7 @@ def script(comm, entry_point, out, stop_at=None):
     return losses, torch.cat([p.detach().flatten() for p in model.parameters()]).numpy().copy()
 
 
+@pytest.mark.ci_cases("topk", "leader")
 @pytest.mark.parametrize(
     "entry_point",
     [dense, few_bits, topk, average, leader],

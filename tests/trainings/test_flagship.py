@@ -148,6 +148,7 @@ def test_the_flagship_run_resumes_with_half_the_ranks(stopped, tmp_path):
     assert lines(folder, "eval")[-1]["accuracy"] > 0.9
 
 
+@pytest.mark.release
 def test_a_replay_is_the_same_bit_by_bit_although_it_was_stopped(stopped, tmp_path):
     again = ("batch.kind=replay", f"batch.plan={stopped}", "batch.batch_global=64")
     again += ("batch.micro_batch=16",)  # as in the file; another kind drops its keys

@@ -102,6 +102,7 @@ def place(device, monkeypatch):
     return one_gpu(monkeypatch) if device == "cuda" else contextlib.nullcontext()
 
 
+@pytest.mark.ci_cases("dense", "int4", "topk", "owner", "wasserstein", "seesaw")
 @pytest.mark.parametrize("case", CASES)
 def test_a_run_on_a_gpu_ends_as_on_the_cpu_and_resumes(case, tmp_path, monkeypatch):
     tree = TREE | CASES[case]
@@ -113,6 +114,7 @@ def test_a_run_on_a_gpu_ends_as_on_the_cpu_and_resumes(case, tmp_path, monkeypat
     assert loss == pytest.approx(expected, rel=0.1 if case == "downpour" else 1e-4)
 
 
+@pytest.mark.ci_cases("adamw", "sketch")
 @pytest.mark.parametrize(
     "tables",
     [
@@ -378,6 +380,7 @@ class QueuedReducer(ThreadReducer):
             GPU[0].queue(self.takes_s)
 
 
+@pytest.mark.ci_cases("tables0-1", "tables3-3")
 @pytest.mark.parametrize(
     ("tables", "max_waits"),
     [

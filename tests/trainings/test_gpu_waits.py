@@ -69,6 +69,7 @@ def waits(monkeypatch):
     return Waits(monkeypatch)
 
 
+@pytest.mark.ci_cases("dense", "topk", "rule for Adam", "int4 and sharded")
 @pytest.mark.parametrize(
     ("tables", "max_waits"),
     [
@@ -134,6 +135,7 @@ def test_deferred_metrics_are_logged_under_their_step(tmp_path, monkeypatch):
     assert [loss for _, loss in result] == pytest.approx([loss for _, loss in expected], rel=1e-4)
 
 
+@pytest.mark.ci_cases("fused", "topk")
 @pytest.mark.parametrize(
     ("exchange", "fused", "middle", "max_waits"),
     [

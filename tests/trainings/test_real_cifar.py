@@ -9,6 +9,7 @@ from hpctrain.data import CifarBinary
 from tests.support.data_files import load
 
 
+@pytest.mark.release
 @pytest.mark.data
 def test_cifar_10_has_its_known_sizes_class_counts_and_statistics(data_root):
     data = load(CifarBinary(root=str(data_root)))

@@ -29,6 +29,7 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
     return step_losses(folder)
 
 
+@pytest.mark.ci_cases("adamw")
 @pytest.mark.parametrize("optimiser", [ADAMW, SGD], ids=["adamw", "sgd"])
 def test_a_sharded_optimizer_matches_an_unsharded_one_across_changes_of_world_size(
     optimiser, tmp_path

@@ -9,6 +9,7 @@ from benchmarks.correctness.sixteen_loops import LOOPS, MODES, find_faults, weig
 SAMPLE = [(loop, list(MODES)[number % len(MODES)]) for number, loop in enumerate(LOOPS)]
 
 
+@pytest.mark.ci_cases("vae-topk", "time_sequence_prediction-reconcile", "actor_critic-dense")
 @pytest.mark.parametrize(
     ("loop", "entry_point"), SAMPLE, ids=lambda value: getattr(value, "__name__", value)
 )

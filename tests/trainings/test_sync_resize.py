@@ -100,6 +100,7 @@ CASES = {name: rules.CASES[name] for name in [*NAMES, "fedaware", "sparseloco"]}
 }
 
 
+@pytest.mark.cross_product
 @each_resize
 @pytest.mark.parametrize("name", CASES)
 def test_rounds_after_a_resize_match_the_reference_formulas(name, sizes, tmp_path):
@@ -142,6 +143,7 @@ def check_against_textbook(case, sizes, ranks, tmp_path):
         np.testing.assert_allclose(saved_MN, x_MN, rtol=0, atol=1e-5)
 
 
+@pytest.mark.cross_product
 @each_resize
 @pytest.mark.parametrize(
     "rule",

@@ -97,6 +97,7 @@ def lines(folder: Path, kind: str) -> list[dict[str, Any]]:
     return [line for line in map(json.loads, text.splitlines()) if line["kind"] == kind]
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_averaging_at_every_step_is_synchronous_sgd(size, tmp_path):
     tree = BASE | {"optimiser": {"momentum": 0.9}, "lr": {"base": 0.05}}
@@ -124,6 +125,23 @@ def tree_of(name: str) -> dict[str, Any]:
     return tree
 
 
+@pytest.mark.ci_cases(
+    "average, mixed momentum",
+    "slowmo",
+    "ortholoco, scheduled",
+    "post-local",
+    "total steps",
+    "diversity",
+    "grawa",
+    "leader, probe",
+    "multi-leader",
+    "elastic",
+    "gossip",
+    "fedaware",
+    "qsparse, sparseloco",
+    "diloco inside nodes",
+    "downpour",
+)
 @pytest.mark.parametrize("name", RULES)
 def test_each_rule_trains_and_synchronous_ones_resume_bitwise(name, tmp_path):
     tree = tree_of(name)
@@ -148,6 +166,7 @@ def test_a_resume_on_another_number_of_ranks_starts_at_the_replica_average(name,
     assert again["loss"] == pytest.approx(reference.outcomes[0].results["loss"], rel=rel)
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.parametrize("size", [1, 2, 3])
 def test_delayed_gradients_match_a_single_rank_and_resume_bitwise(size, tmp_path):
     exchange = {"kind": "delayed", "delay": 2}
@@ -182,6 +201,7 @@ def test_averaging_node_replicas_at_every_step_equals_synchronous_sgd(size, tmp_
     assert parts[0].results["loss"] == pytest.approx(reference.results["loss"], rel=1e-10)
 
 
+@pytest.mark.ci_cases("[0, 1, 1]")
 @pytest.mark.parametrize("node_of", [[0, 1], [0, 0, 1, 1], [0, 1, 1]], ids=str)
 def test_qsparse_equals_synchronous_sgd_at_full_density_and_resumes_bitwise(node_of, tmp_path):
     exchange, size = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}, len(node_of)
@@ -231,6 +251,7 @@ def test_qsparse_refuses_non_finite_values(tmp_path):
         train(tree, 2, tmp_path / "run")
 
 
+@pytest.mark.ci_cases("leader, asynchronous")
 @pytest.mark.parametrize("rule", ["leader, asynchronous", "elastic, asynchronous", "downpour"])
 def test_ranks_of_a_replica_stay_equal_in_asynchronous_training(rule, tmp_path):
     exchange = {"kind": "dense", "scope": "node", "dense_backend": "mpi"}
@@ -356,6 +377,7 @@ def test_invalid_groups_are_refused(groups, message, tmp_path):
         train(BASE | {"sync": [rule], "topology": {"groups": groups}}, 4, tmp_path / "run")
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("compact", [False, True], ids=["exact", "compact"])
 @pytest.mark.parametrize("name", ["ortholoco", "ortholoco, scheduled"])
 def test_ortholoco_resumes_on_other_numbers_of_replicas(name, compact, tmp_path):

@@ -136,6 +136,7 @@ def test_a_resumed_run_is_the_same_bit_by_bit(exchange, node_of, tmp_path):
     assert_equal_checkpoints(parts, reference.folder, 9)
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("node_of", [FOUR, [0, 0, 1]], ids=str)
 @pytest.mark.parametrize("gives", ["update", "gradient"])
 def test_a_resumed_run_with_adamw_is_bitwise_identical(gives, node_of, tmp_path):
@@ -229,6 +230,7 @@ CHANGES = [
 ]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize(("first", "before", "second", "after", "keys"), CHANGES, ids=str)
 def test_residuals_are_conserved(first, before, second, after, keys, tmp_path):
     folder = trained(tree(4, algorithm=first), before).left_at(4, tmp_path / "run")

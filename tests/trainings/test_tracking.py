@@ -75,6 +75,7 @@ def stopped(size: int, out: Path, stop_at: int, **options) -> None:
     assert json.loads((out / "status.json").read_text())["state"] == "stopped"
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("plain", [False, True])
 @pytest.mark.parametrize("stop_at", [3, 5, 12])
 def test_a_stopped_script_resumes_bitwise(tmp_path, stop_at, plain):
@@ -273,6 +274,7 @@ def test_a_stop_during_gradient_accumulation_loses_no_gradients(tmp_path):
     assert run_threads(1, lambda comm: rank_program(comm, "parts")) == reference
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("in_epochs", [False, True])
 @pytest.mark.parametrize("stop_at", [1, 3])
 def test_peeking_at_a_batch_before_the_loop_does_not_change_a_resume(stop_at, in_epochs, tmp_path):

@@ -56,6 +56,7 @@ def losses_of(tree: dict[str, Any], size: int) -> list[float]:
     return step_losses(trained(tree, [0] * size).folder)
 
 
+@pytest.mark.ci_cases("cnn-adamw-micro")
 @pytest.mark.parametrize("tree", [MLP, CNN], ids=["mlp-sgd", "cnn-adamw-micro"])
 def test_float64_losses_do_not_depend_on_the_number_of_ranks(tree):
     expected = losses_of(tree, 1)

@@ -76,6 +76,7 @@ def test_the_ddp_script_of_the_quickstart_equals_the_example_file():
     assert pages.read_files(pages.QUICKSTART)["ddp.py"] == code.lstrip()
 
 
+@pytest.mark.release
 def test_topk_leaders_and_the_adaptive_batch_size_all_take_effect(follow, tmp_path):
     follow(pages.METHODS)
     runs = [tmp_path / "runs" / name for name in ("dense", "topk", "leaders", "adaptive")]

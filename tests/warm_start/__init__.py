@@ -2,8 +2,8 @@
 
 Importing torch and leaving again takes longer than most launched tests compute. Inside
 `fork_servers()`, a new Python process with the variables of `warm_environment()` becomes a stand-in
-(`stand_in.py`), and its command runs in a fork of a server (`server.py`). hpctrain and MPI are
-never preloaded, so every rank loads and starts them itself. `plugin.py` applies this to the tests.
+(`stand_in.py`), and its command runs in a fork of a server (`server.py`). MPI is never preloaded,
+so every rank starts it itself. `plugin.py` applies this to the tests, and preloads hpctrain too.
 """
 
 from __future__ import annotations

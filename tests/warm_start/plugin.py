@@ -46,6 +46,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
         elif FOLDER in item.config.stash:
             names = {name for marker in item.iter_markers("frameworks") for name in marker.args}
             modules = [SLOW_MODULES[name] for name in sorted(names & set(SLOW_MODULES))]
+            modules.append("preloaded_package")  # the server finds it in its own folder
             for name, value in warm_environment(item.config.stash[FOLDER], modules).items():
                 patch.setenv(name, value)
         return (yield)

@@ -106,6 +106,7 @@ def test_a_script_gets_one_row_per_validation(tmp_path):
     assert len(hpctrain.read(tmp_path, each="step")) == 6
 
 
+@pytest.mark.slow
 def test_every_stored_run_of_a_release_can_be_read():
     rows = hpctrain.read(all_stored_runs())
     runs = {row["run"] for row in rows}

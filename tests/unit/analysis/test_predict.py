@@ -100,6 +100,7 @@ SAVED_AS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAVED_AS)
 def test_common_table_file_formats_give_the_same_predictions(name, beams, tmp_path, monkeypatch):
     result, table = beams

@@ -39,6 +39,7 @@ def headings(text: str) -> list[str]:
     return re.findall(r"^(\w[\w ]*):$", text, re.MULTILINE)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", COMMANDS)
 def test_help_fits_80_columns_and_describes_every_option(path, help_text):
     for columns in (80, 200):

@@ -17,6 +17,7 @@ sys.exit(main.run_command_line(["train", sys.argv[1]]))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.cold
 def test_startup_times_out_on_an_unresponsive_file_system(tmp_path):
     config = tmp_path / "config.toml"

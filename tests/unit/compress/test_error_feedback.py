@@ -87,6 +87,7 @@ def pick(acc: np.ndarray, k: int) -> np.ndarray:
     return np.sort(np.argsort(-np.abs(acc), kind="stable")[:k]).astype(np.uint32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", **NAMED)
 @pytest.mark.parametrize("neighbours", [0, 2])
 def test_many_steps_follow_the_formulas(rule, neighbours):
@@ -178,6 +179,7 @@ def test_the_rounding_error_of_sent_values_stays_in_the_residual(rule):
             assert not feedback.residual_N.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", **NAMED)
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf, 3e38])
 def test_a_step_that_is_not_committed_leaves_no_trace(rule, value):

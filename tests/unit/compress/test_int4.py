@@ -86,6 +86,7 @@ def test_the_kernels_check_their_lengths_themselves(n, nbytes, stop):
         int4_numba.decode_and_add(message, vector, False, 0, stop)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [0, 1, CHUNK + 5, 1100 * CHUNK + 77])
 @pytest.mark.parametrize("factor", [1.0, 0.25, 1 / 3])
 @pytest.mark.parametrize("threads", [1, 2])

@@ -36,6 +36,7 @@ def test_the_triton_kernels_pass_their_tests_in_the_interpreter():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.ci_cases("sm_80")
 @pytest.mark.frameworks("triton")
 @pytest.mark.parametrize(
     "target",

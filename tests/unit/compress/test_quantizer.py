@@ -54,6 +54,7 @@ def test_sign_quantization_scales_by_the_mean_magnitude_of_each_chunk(n):
         np.testing.assert_allclose(read[start : start + 64], expected, rtol=1e-6)
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [2, 4, 8])
 @pytest.mark.parametrize("n", LENGTHS)

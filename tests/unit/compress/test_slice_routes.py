@@ -141,6 +141,8 @@ def sum_gradients(comm, device, group_of):
     return torch.stack([given_P, got_P, residual_P])
 
 
+@pytest.mark.slow
+@pytest.mark.cross_product
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("node_of", "group_of"),

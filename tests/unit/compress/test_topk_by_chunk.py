@@ -17,6 +17,7 @@ def by_sorting(x_N, chunk, density):
     return indices
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ties", [False, True])
 @pytest.mark.parametrize("density", [1 / 64, 0.3, 1.0])
 @pytest.mark.parametrize(

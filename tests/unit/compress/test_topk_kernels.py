@@ -63,6 +63,7 @@ def feedback_steps(kernel, grads_SN, k, lr, rule=None, clip=1.0, peers=()):
     return history
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("n", [1, 63, 577, 20_011])
@@ -144,6 +145,7 @@ def assert_same_by_chunk(x_3N, decay, chunk, density):
     return picked
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("threads")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(

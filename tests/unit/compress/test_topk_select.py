@@ -27,6 +27,7 @@ def heavy_tailed(n: int, seed: int = 0) -> np.ndarray:
     return (rng.standard_normal(n) * np.exp(rng.standard_normal(n))).astype(np.float32)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "n", [0, 1, 2, 100, BLOCK_ELEMENTS - 1, BLOCK_ELEMENTS, BLOCK_ELEMENTS + 1, 300_000]
 )

@@ -37,6 +37,7 @@ def touch(*paths):
         path.touch()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", CONFIGS, ids=lambda path: path.stem)
 def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert run_command_line(["config", "--example", path.stem]) == 0

@@ -98,6 +98,7 @@ def test_changed_settings_are_reported_from_their_first_step_on(tmp_path, capsys
     assert [text for _, text in load_run_history(run).changes] == ["train.steps 2 -> 5 from step 3"]
 
 
+@pytest.mark.slow
 def test_a_complete_run_refuses_other_settings(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run = Path("runs/digits")

@@ -28,6 +28,7 @@ from hpctrain.exchange import Dense, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Using backward.* with create_graph")
 @pytest.mark.parametrize("size", [1, 2, 3])
@@ -95,6 +96,7 @@ def test_a_rank_with_fewer_batches_gets_the_final_state_at_join():
         assert first[1] == other[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("renewed", ["group", "optimizer"])
 @pytest.mark.parametrize("weighted", [False, True])
 def test_a_replaced_head_is_averaged(weighted, renewed):
@@ -334,6 +336,7 @@ def test_a_discarded_gradient_leaves_no_residual(exchange):
     run_threads(2, rank_program, node_of=[0, 1])
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "exchange",

@@ -72,6 +72,7 @@ def recorded(run, name):
     ]
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", [False, True])
 @pytest.mark.parametrize("batches", [1, 3, 10, 23])

@@ -79,6 +79,7 @@ def test_noise_differs_between_ranks_and_rank_0_matches_a_single_process(begin):
         assert len({str(rank[name]) for rank in result}) == 3, name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERS)
 def test_data_order_is_equal_on_all_ranks_after_unequal_noise(name):
     def rank_program(comm):

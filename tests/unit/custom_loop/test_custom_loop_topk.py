@@ -49,6 +49,7 @@ def samples_of(rank: int, step: int) -> int:
     return (3 * rank + 5 * step) % 7
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("means", ["of ranks", "of samples", "none, but sums"])
 @pytest.mark.parametrize(
@@ -93,6 +94,7 @@ def test_updates_plus_residual_equal_the_sum_of_mean_gradients(algorithm, node_o
         torch.testing.assert_close(residual - moved, expected, rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.ci_cases("owner", "dense in 4 bits")
 @pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [*ALGORITHMS, "dense in 4 bits"])
 def test_discarded_backward_passes_leave_the_result_bit_identical(algorithm):

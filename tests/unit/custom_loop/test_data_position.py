@@ -214,6 +214,7 @@ ENUMERATE = "for i, x in enumerate(loader):\n train(x)\n "
 REMEDY = "Write enumerate(loader, loader.first_batch)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "expected"),
     [

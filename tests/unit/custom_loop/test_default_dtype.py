@@ -48,6 +48,7 @@ def train(method, comm):
     return model.weight.detach(), dtypes
 
 
+@pytest.mark.ci_cases("dense2", "topk", "powersgd", "quantise", "diloco", "sparseloco", "leader")
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.kind)
 def test_the_default_dtype_changes_neither_weights_nor_state_dtypes(method):

@@ -139,6 +139,7 @@ def test_an_epoch_resumes_at_the_saved_batch():
                 assert other[: len(item)] == item
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_a_small_last_batch_is_weighted_by_its_sample_count(size):
     inputs = torch.randn(13, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -211,6 +212,7 @@ def test_a_padding_sample_has_no_weight():
     assert run_threads(3, rank_program) == [[1.5, 4.0]] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("samples", [8, 2])
 @pytest.mark.parametrize("weighted", [False, True])
 def test_sync_batchnorm_over_unequal_shares_matches_one_batch(samples, weighted):

@@ -101,6 +101,7 @@ def train(model, optimizer, handle, steps, gain=1.0, skew=0.0):
         optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("place", "rule"),
     [(place, Average(every=4)) for place in PLACES]
@@ -166,6 +167,7 @@ def test_attach_broadcasts_the_master_weights_of_rank_0(place):
         assert torch.equal(masters, flatten(build(0, torch.float32).parameters()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "moves"), [("slow_buffer", True), ("z", True), ("p0", False)])
 def test_a_round_shifts_the_optimizers_slow_weights_but_not_its_momentum(key, moves):
     def program(every, comm):

@@ -70,6 +70,7 @@ def launch(out, ranks, stop_after=None, *, loop=NESTED, name="torch", by_rank=Fa
     return run_threads(ranks, script)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loop", LOOPS.values(), ids=LOOPS)
 def test_an_epoch_keeps_its_order_over_several_resumes(loop, tmp_path):
     (expected,) = launch(tmp_path / "whole", 1, loop=loop)
@@ -78,6 +79,7 @@ def test_an_epoch_keeps_its_order_over_several_resumes(loop, tmp_path):
     assert [step for job in jobs for step in job] == expected
 
 
+@pytest.mark.ci_cases("torch", "numpy", "python_generator", "in_a_dictionary")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SOURCES)
 def test_a_shared_seed_continues_its_stream_on_any_world_size(name, tmp_path):
@@ -90,6 +92,7 @@ def test_a_shared_seed_continues_its_stream_on_any_world_size(name, tmp_path):
         del expected[:n_steps]
 
 
+@pytest.mark.ci_cases("python", "torch_generator", "numpy_generator")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SOURCES)
 def test_seeds_by_rank_never_repeat_a_number_on_any_world_size(name, tmp_path):
@@ -101,6 +104,7 @@ def test_seeds_by_rank_never_repeat_a_number_on_any_world_size(name, tmp_path):
     assert len(set(noise)) == len(noise)
 
 
+@pytest.mark.slow
 def test_growing_from_one_rank_keeps_a_common_order_and_gives_each_rank_its_own_noise(tmp_path):
     (expected,) = launch(tmp_path / "whole", 1, attach=True)
     launch(tmp_path / "parts", 1, 5, attach=True)
@@ -122,6 +126,7 @@ def test_seeding_by_rank_after_track_applies_when_a_run_grows_from_one_rank(tmp_
     assert set(first).isdisjoint(second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_rank", [False, True])
 def test_the_scripts_seeding_applies_if_a_checkpoint_has_no_replay_state(
     by_rank, tmp_path, monkeypatch

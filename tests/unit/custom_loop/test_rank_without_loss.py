@@ -58,6 +58,7 @@ def test_top_k_keeps_ranks_equal_when_one_has_no_loss(exchange):
     assert torch.equal(*train(exchange, "cpu", "backward"))
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("idle", ["backward", "step", "join"])
 @pytest.mark.parametrize("wire_dtype", ["native", "bfloat16", "int4"])

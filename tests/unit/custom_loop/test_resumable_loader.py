@@ -358,6 +358,7 @@ def test_progress_counts_training_batches_but_not_validation(tmp_path):
     assert run_threads(2, rank_program) == [[(1, 8, 0.33), (2, 16, 0.67), (3, 22, 1.0)]] * 2
 
 
+@pytest.mark.slow
 def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, capfd):
     trained = []
 

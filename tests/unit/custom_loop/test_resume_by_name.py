@@ -81,6 +81,7 @@ def with_a_temperature(order):
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make", [swapped_layers, swapped_in_the_optimizer, a_group_for_each, with_a_temperature]
 )
@@ -116,6 +117,7 @@ def an_optimizer_with_a_list(order):
     return Named(net, StateInAList(net.parameters(), 0.05))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "message"),
     [
@@ -235,6 +237,7 @@ class Shadow:
         self.weights = dict(state)
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["module", "object"])
 @pytest.mark.parametrize(

@@ -28,6 +28,7 @@ def read_again(monkeypatch):
     return keys
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_script_reads_each_tensor_once(tmp_path, ranks, read_again):
     class EqualOnAllRanks(Script):
@@ -38,6 +39,7 @@ def test_a_script_reads_each_tensor_once(tmp_path, ranks, read_again):
     assert read_again == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_configured_run_reads_each_tensor_once(tmp_path, ranks, read_again):
     for steps in (2, 4):
@@ -63,6 +65,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES)
 def test_resume_is_exact_if_one_rank_changes_a_module_at_each_epoch_start(
     tmp_path, change, read_again

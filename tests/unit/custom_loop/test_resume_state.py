@@ -189,6 +189,7 @@ class Unfreezes(Script):
                 self.optimizer.add_param_group({"params": self.model[0].parameters(), "lr": 0.01})
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [6, 10])
 @pytest.mark.parametrize("adds_group", [False, True])
@@ -328,6 +329,7 @@ def test_ranks_with_different_models_resume(tmp_path):
         run_threads(1, lambda comm: run(make(comm), comm, tmp_path / "stopped"))
 
 
+@pytest.mark.slow
 def test_another_world_size_resumes_with_the_ema_of_rank_0(tmp_path):
     def script(comm):
         net, average = mlp().requires_grad_(False), mlp()

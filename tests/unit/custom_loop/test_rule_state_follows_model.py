@@ -91,6 +91,7 @@ class HalfStep(RuleTable):
         return Rule(self, context)
 
 
+@pytest.mark.ci_cases("slowmo", "ortholoco", "elastic", "custom")
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [*RULES.values(), HalfStep(every=3)], ids=[*RULES, "custom"])
 def test_weights_loaded_before_the_first_step_act_like_initial_weights(rule):
@@ -143,6 +144,7 @@ SETTERS = {
 }
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @each_rule
 @pytest.mark.parametrize(("how", "after"), [("copy", 6), ("assign", 7)])
@@ -159,6 +161,7 @@ def test_weights_set_during_training_survive_later_rounds(rule, how, after):
         torch.testing.assert_close(result, weights(build(5)), rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco", "sparseloco"])
 @pytest.mark.parametrize("gain", [torch.nan, torch.inf])
 def test_weights_loaded_after_a_nan_survive_later_rounds(name, gain):
@@ -192,6 +195,7 @@ def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentu
     assert torch.equal(weights(model[0]), weights(untouched[0]))
 
 
+@pytest.mark.ci_cases("diloco", "sparseloco", "elastic", "nested")
 @pytest.mark.slow
 @each_rule
 def test_clamping_weights_or_swapping_them_for_validation_resets_no_rule_state(rule, monkeypatch):

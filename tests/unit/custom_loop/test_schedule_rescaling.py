@@ -177,6 +177,7 @@ def steps_job(out, ranks, build, stop_at=None, *, is_nested=False):
     return run_threads(ranks, script)[0]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1)])
 def test_a_loop_over_steps_continues_at_the_same_fraction(old, new, is_nested, tmp_path):

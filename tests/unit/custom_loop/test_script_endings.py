@@ -100,6 +100,7 @@ def failure(ranks, program):
     return caught.value.__cause__
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["track", "attach", "reconcile"])
 @pytest.mark.parametrize("loop", [by_break, by_return, by_while, with_steps_after_the_loop])

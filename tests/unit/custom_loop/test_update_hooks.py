@@ -116,6 +116,7 @@ def test_steps_of_several_optimizers_are_grouped_into_updates(updates):
     assert "".join(log) == updates
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("n_given", [1, 2])
 @pytest.mark.parametrize("late", [0, 1])
@@ -137,6 +138,7 @@ def test_the_sync_period_is_kept_while_one_optimizer_has_not_yet_stepped(late, n
     assert run_threads(2, rank_program)[0] == list(range(4, 121, 4))
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("unfreezes", [False, True])
 @pytest.mark.parametrize(
@@ -304,6 +306,7 @@ def test_scripts_get_the_warnings_of_their_rules(capfd):
     assert printed.count("replica 0 led") == printed.count("does nothing here") == 1
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("set_to_none", [False, True])
 @pytest.mark.parametrize("size", [1, 2])
@@ -352,6 +355,7 @@ def hooks_and_patches(model, optimizers):
     return hooks, methods, torch.randperm, nn.init.normal_, random.shuffle, sys.exit
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["attach", "reconcile", "track"])
 def test_a_refused_setup_can_be_retried_and_no_hook_remains_at_the_end(entry_point, tmp_path):
     (tmp_path / "file").touch()

@@ -170,6 +170,7 @@ def test_staging_and_fingerprints_cover_every_file_of_a_pattern():
     assert fingerprint() != before
 
 
+@pytest.mark.slow
 def test_one_rank_inspects_the_files_and_few_stay_open(monkeypatch):
     n_files = 60
     for number in range(n_files):
@@ -219,6 +220,7 @@ def test_no_read_of_a_chunked_dataset_spans_several_chunks(monkeypatch):
     assert [np.ravel(rows).tolist() for rows in reads] == 2 * [[3, 7], [95]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rows_per_chunk", "n_warnings"), [(1, 0), (4, 0), (100, 1)])
 def test_chunks_that_span_many_samples_get_one_warning_with_the_remedy(rows_per_chunk, n_warnings):
     with h5py.File("a.h5", "w") as file:

@@ -222,6 +222,7 @@ def test_each_file_may_count_time_from_its_own_start(form):
         load_arrays(inputs="*.data:turned", targets="*.data:turned", lead=1)
 
 
+@pytest.mark.slow
 def test_a_lazy_split_holds_each_row_once_and_a_resumed_run_keeps_its_split(monkeypatch):
     write_hdf5("a.h5", x=np.arange(50.0)[:, None], y=normal(50))
     _, released = train_test_split(None, 50, 0.2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -30,6 +31,7 @@ def test_crop_and_flip_match_a_per_image_numpy_reference():
     assert got.flags.c_contiguous
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 59), min_size=0, max_size=20), st.integers(0, 3))
 def test_the_augmentation_of_a_sample_does_not_depend_on_its_batch(chosen, epoch):
     samples = InMemoryArrayDataset(

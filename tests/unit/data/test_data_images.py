@@ -44,6 +44,7 @@ def load(folder, **keys):
     return data_files.load(ImageFolder(train="train", root=str(folder), side=8, **keys), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("augment", ["none", "crop-flip"])
 def test_batches_are_the_same_with_and_without_workers(augment, folder):
     alone, shared = (load(folder, augment=augment, workers=n) for n in (0, 2))

@@ -78,6 +78,7 @@ def unscaled_rows(data):
     return rows[rows[:, 0].argsort()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAVED)
 def test_common_csv_dialects_are_read_or_the_error_names_the_needed_option(kind, tmp_path):
     content, key = SAVED[kind]

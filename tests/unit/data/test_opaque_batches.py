@@ -148,6 +148,7 @@ def test_ranks_and_micro_batches_do_not_change_the_result(tables, tmp_path):
     assert train(tmp_path / "micro", tables, micro_batch=2) == expected
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("tables", OBJECTS)

@@ -62,6 +62,7 @@ def test_invalid_options_exit_with_code_2() -> None:
     assert run_command_line(["topology", "--groups", "rack"]) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.cold
 def test_topology_without_a_launcher_loads_no_mpi() -> None:
     code = (

@@ -103,6 +103,7 @@ def follow_the_formulas(density, algorithm="gather", clip=1.0, passes=1):
     return torch.stack([weight.detach(), adam.state[weight]["exp_avg"]])
 
 
+@pytest.mark.slow
 @SPARSE_AND_DENSE
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 def test_topk_with_adam_matches_the_reference_formulas(density, algorithm):
@@ -169,6 +170,7 @@ def test_accumulated_passes_all_count_and_decay_the_residual_once():
     torch.testing.assert_close(train(two_passes, density=0.04), follow_the_formulas(0.04, passes=2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 def test_discarded_gradients_leave_no_trace(algorithm):
     def discarding_step(weight, optimizer, scaler, rank, step):
@@ -180,6 +182,7 @@ def test_discarded_gradients_leave_no_trace(algorithm):
     assert torch.equal(train(discarding_step, **keys), train(**keys))
 
 
+@pytest.mark.slow
 @SPARSE_AND_DENSE
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_loss_scale_and_its_skipped_steps_leave_no_trace(density, fused):

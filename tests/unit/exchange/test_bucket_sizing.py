@@ -133,6 +133,7 @@ EXCHANGES = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.ci_cases("topk")
 @EXCHANGES
 @pytest.mark.slow
 def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path, monkeypatch):
@@ -156,6 +157,7 @@ def test_a_script_of_an_earlier_release_keeps_its_buckets(exchange, limits, tmp_
     assert limits[-1] == limits[0]
 
 
+@pytest.mark.slow
 def test_a_script_that_release_0_4_began_keeps_its_buckets(limits, tmp_path, monkeypatch):
     exchange = Topk(density=0.1, dense_below=20)
     with monkeypatch.context() as patch:
@@ -166,6 +168,7 @@ def test_a_script_that_release_0_4_began_keeps_its_buckets(limits, tmp_path, mon
     assert set(limits) == {2 * PER_RANK, 16 * MIB}
 
 
+@pytest.mark.slow
 def test_a_configured_run_keeps_its_buckets_on_other_ranks(limits, tmp_path):
     for steps, ranks in enumerate([2, 3, 1], start=1):
         run_configured({"wire_dtype": "int4"}, tmp_path, ranks, steps)

@@ -173,6 +173,7 @@ def test_payload_bits_match_known_values_for_each_compressor():
     assert payload_bits("top", np.array([1.0]), 1).tolist() == [32.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compressor", COMPRESSORS)
 @pytest.mark.parametrize("c0", [1e5, 1e7])
 def test_a_count_chosen_from_a_sample_is_within_10_percent_of_the_best_gain(compressor, c0):

@@ -44,6 +44,7 @@ FIRST, *OTHERS = exchanges.CHECKS
 ALL = exchanges.ROWS + exchanges.VARIANTS
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "row", "node_of"), rotate_layouts([FIRST], ALL, 2, [*LAYOUTS, EIGHT])
@@ -54,6 +55,12 @@ def test_applied_updates_and_residuals_conserve_the_gradient(
     run(check, row, node_of)
 
 
+@pytest.mark.cross_product(
+    "odd_models_and_gradients-gather-uint32-float32-update-feedback-0110",
+    "odd_models_and_gradients-owner-uint32-float32-gradient-012",
+    "odd_models_and_gradients-gather-block16-float16-update-warmup_steps-adamw-00",
+    "loaded_residual_is_sent-auto-012",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize(("check", "row", "node_of"), rotate_layouts(OTHERS, ALL))
 def test_each_exchange_passes_the_contract_check(
@@ -74,6 +81,7 @@ def test_topk_passes_its_contract_check(
     run(check, row, node_of)
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("row", topk.ROWS[1::4], ids=str)
 @pytest.mark.parametrize("node_of", [[0], [0, 1, 0]], ids=lambda node_of: f"{len(node_of)}")

@@ -22,6 +22,7 @@ class OwnStep(torch.optim.AdamW):
         return super().step(closure)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make_optimizer", "rule", "node_of", "count"),
     [

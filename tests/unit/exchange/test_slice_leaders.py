@@ -78,6 +78,7 @@ def run_attempt(comm, row, folder, attempt, events):
     return given_P, rig.total_applied(), rig.total_residual()
 
 
+@pytest.mark.ci_cases("0", "1")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(DRAWS))
 def test_applied_updates_plus_residuals_equal_the_sum_of_the_gradients(seed, tmp_path):
@@ -120,6 +121,7 @@ def test_sparse_messages_with_room_for_everything_give_the_dense_sum(algorithm):
     on_nodes(range(5), program)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("groups", "is_same"), [("nodes:2", True), ("nodes:3", False)])
 def test_a_resume_is_bitwise_identical_or_says_that_it_is_not(groups, is_same, tmp_path, capsys):
     def program(comm):
@@ -136,6 +138,7 @@ def test_a_resume_is_bitwise_identical_or_says_that_it_is_not(groups, is_same, t
     assert capsys.readouterr().err.count("resumes in other groups") == (not is_same)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 @pytest.mark.parametrize(("nodes", "per_group"), [(4, 2), (8, 4), (7, 3)])
 def test_traffic_between_groups_depends_only_on_the_number_of_groups(
@@ -162,6 +165,7 @@ def test_traffic_between_groups_depends_only_on_the_number_of_groups(
     assert sum(crossing) == pytest.approx((n_groups - 1) * 4 * (copies * 2000 + 2 * 560), rel=0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("groups", "keys", "reason"),
     [

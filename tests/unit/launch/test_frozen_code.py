@@ -344,6 +344,7 @@ def network(*_):
     assert "not frozen" not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_changed_configuration_files_are_named_but_outputs_are_not(by_hand, monkeypatch, capsys):
     monkeypatch.setattr(source_search, "DATA_ENTRIES", 20)

@@ -39,6 +39,7 @@ def build(command, **options):
     return build_job_from_request(request)[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "program"),
     [
@@ -183,6 +184,7 @@ def test_the_refusal_of_an_mpi_launcher_says_how_to_keep_it(command):
         build(command)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

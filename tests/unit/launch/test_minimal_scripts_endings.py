@@ -11,6 +11,7 @@ from tests.support.job_fakes import FakePrograms
 JOBS = Path(__file__).resolve().parents[3] / "jobs"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
 @pytest.mark.parametrize(
     ("ending", "start", "code", "continued"),

@@ -422,6 +422,7 @@ def test_an_attempt_shorter_than_the_signal_lead_trains_and_awaits_a_checkpoint(
     assert stop_times.choose_quiet_end_s(300, now_s=150, end_s=270) == 270
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [137, 1, None])
 @pytest.mark.parametrize(
     ("earlier", "last", "ranks", "expected"),

@@ -126,6 +126,7 @@ def test_wrong_options_are_refused(options):
         parse_own_checkpoints(*options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "resume_args"),
     [
@@ -141,6 +142,7 @@ def test_braces_that_are_not_the_placeholder_get_a_warning(command, resume_args,
     assert "fills in the braces itself" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -185,6 +185,7 @@ def test_trial_job_requests_the_given_resources(where, login, tmp_path, monkeypa
     assert "ranks: 6, cores: 8\n" in Path("runs/wide.job/slurm-41.log").read_text()
 
 
+@pytest.mark.slow
 def test_a_failed_trial_job_asks_to_correct_the_profile(login, tmp_path, monkeypatch, capsys):
     fake_commands(login, COMMAND_OUTPUTS | {"squeue": ""})
     login.add("sbatch", SBATCH)

@@ -116,6 +116,7 @@ def test_the_job_runs_the_hpctrain_that_wrote_it(submit, fakes):
     assert f'export PATH={Path(sys.executable).parent}:"$PATH"' in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("time_limit", "written"),
     [
@@ -272,6 +273,7 @@ def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
     assert "warning: SLURM did not answer, so it has not checked this script" in err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
 def test_settings_that_do_not_match_the_resources_are_reported_before_queueing(
     submit, monkeypatch, dry_run

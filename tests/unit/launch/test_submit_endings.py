@@ -73,6 +73,7 @@ def without_sleeps(script: str) -> str:
     return script.replace("sleep 10\n", "sleep 0.1\n")
 
 
+@pytest.mark.ci_cases("139", "1", "0")
 @pytest.mark.parametrize("launcher", [137, 139, 143, 1, 0])
 def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     """PALS and srun with pmi2 hide the code, and Open MPI's mpirun may crash at the end."""

@@ -147,6 +147,7 @@ def test_the_effective_rank_matches_known_values():
     assert math.isnan(effective_rank(torch.full((2, 2), math.inf)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("copies", "predicted"), [(1, 668), (2, 501), (4, 334), (8, 201)])
 def test_replicating_samples_does_not_change_the_batch_size_bound(copies, predicted):
     n, d, ratio = 2000, 2000, 1000.0

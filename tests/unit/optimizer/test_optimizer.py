@@ -219,6 +219,7 @@ def test_a_zero_learning_rate_changes_only_the_state():
     assert optimiser.vectors["exp_avg"].abs().sum() > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [config for config, _ in PAIRS])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("stop", [0, 3])

@@ -149,6 +149,7 @@ def layering_error(statement: Import) -> str | None:
     return None
 
 
+@pytest.mark.slow
 def test_modules_import_only_from_lower_layers():
     faults = [
         f"{statement}\n    {fault}"
@@ -177,6 +178,7 @@ def test_the_layering_check_detects_a_forbidden_import(file, target):
     assert layering_error(Import(PACKAGE / file, 1, f"from {target} import anything", target))
 
 
+@pytest.mark.slow
 def test_there_are_no_import_cycles():
     """TYPE_CHECKING and local imports count too. Only a config may import what it builds."""
     modules = {module_of(file) for file in FILES}

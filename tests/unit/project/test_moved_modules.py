@@ -25,6 +25,7 @@ def marks_of(module):
     return [pytest.mark.frameworks("triton")] if module.endswith("_triton") else []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"), [pytest.param(old, new, marks=marks_of(new)) for old, new in PATHS.items()]
 )

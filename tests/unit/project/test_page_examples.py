@@ -42,6 +42,7 @@ def code_blocks(language):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("page", "block"), code_blocks("sh"))
 def test_commands_and_options_exist(page, block, capsys):
     for line in block.replace("\\\n", " ").splitlines():

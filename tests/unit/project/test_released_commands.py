@@ -40,6 +40,7 @@ AT_ONCE = [
 """Need neither a launcher nor more than an instant."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", LINES)
 def test_released_command_lines_still_parse(line, capsys):
     argv = parse_argv(line)
@@ -49,6 +50,7 @@ def test_released_command_lines_still_parse(line, capsys):
     assert "Usage: hpctrain" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", (RELEASED / "options.txt").read_text().splitlines())
 def test_every_released_option_still_exists(line):
     argv, _, options = line.partition(":")

@@ -33,6 +33,7 @@ def marks_of(module: str) -> list[pytest.MarkDecorator]:
     return [pytest.mark.frameworks(LIBRARIES[module])] if module in LIBRARIES else []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "names"),
     [pytest.param(module, names, marks=marks_of(module)) for module, names in documented().items()],

@@ -274,6 +274,7 @@ def test_the_reason_for_a_failed_horovod_build_is_recorded(tmp_path, monkeypatch
     assert needs.why_no_horovod() == "Horovod is not installed: compiling Horovod failed"
 
 
+@pytest.mark.slow
 def test_slow_command_is_ended_with_its_children(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     script = f"sleep 60 & echo $! > {tmp_path}/pid; wait"
@@ -396,6 +397,7 @@ def test_setup_does_not_touch_a_venv_that_it_did_not_create(tmp_path):
     assert (tmp_path / ".venv" / "mine").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("said", [True, False], ids=["by its stamps", "by its place"])
 @pytest.mark.parametrize("arguments", [[], ["train"]])
 def test_setup_leaves_the_environment_of_another_checkout_alone(tmp_path, arguments, said):

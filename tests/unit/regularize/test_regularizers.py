@@ -214,6 +214,7 @@ def test_noise_is_determined_by_seed_and_step_and_is_independent_of_sam():
         assert abs(float(cosine)) < 0.05
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KINDS)
 @pytest.mark.parametrize("size", [2, 4])

@@ -189,6 +189,7 @@ def clock(monkeypatch):
     return clock
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["top of the step", "after the update", "after the epoch"])
 @pytest.mark.parametrize("accumulated", [1, 2])
 def test_a_scripts_evaluation_and_input_time_are_separated_from_its_steps(

@@ -219,6 +219,7 @@ def test_state_survives_resizing_from_four_to_two_to_three_ranks(tmp_path):
     assert [len(tensors["moment"].tensor) for tensors in three] == [4, 4, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [1, 2, 3, 4])
 @pytest.mark.parametrize("new", [1, 2, 3, 5, 12])
 def test_any_change_of_ranks_conserves_sum_and_shards(tmp_path, old, new):

@@ -40,6 +40,7 @@ def fail(monkeypatch, owner, function, ending, number):
     monkeypatch.setattr(owner, function, failing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2])
 @pytest.mark.parametrize(
     "fault",

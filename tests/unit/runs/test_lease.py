@@ -169,6 +169,7 @@ def test_a_running_job_on_another_host_is_detected_and_named(tmp_path, messages,
     first.release()
 
 
+@pytest.mark.slow
 def test_the_lock_of_a_silent_remote_job_is_taken_over_with_one_message(
     tmp_path, messages, other_host
 ):
@@ -191,6 +192,7 @@ def test_the_lock_of_a_silent_remote_job_is_taken_over_with_one_message(
     second.release()
 
 
+@pytest.mark.slow
 def test_a_stop_request_ends_the_wait_for_a_silent_owner(tmp_path, other_host):
     first = acquire_folder_lock(tmp_path, print, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
@@ -285,6 +287,7 @@ def test_an_idle_owner_notices_that_its_lock_was_taken_over(tmp_path, messages, 
     second.release()
 
 
+@pytest.mark.slow
 def test_contenders_that_revoke_the_same_lease_do_not_both_win(tmp_path, messages, other_host):
     acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     other_host()
@@ -317,6 +320,7 @@ def test_a_stale_directory_listing_does_not_admit_a_second_owner(tmp_path, messa
     assert acquire_folder_lock(tmp_path, messages.append).number == 3
 
 
+@pytest.mark.slow
 def test_a_lock_with_an_empty_owner_file_is_taken_over_after_it_expires(tmp_path, messages):
     acquire_folder_lock(tmp_path, messages.append, timing=replace(QUICK, heartbeat_s=1000.0))
     (tmp_path / LEASES_DIR / "00000001" / "owner.json").write_text("")
@@ -355,6 +359,7 @@ def test_a_living_job_without_its_owner_file_keeps_the_folder(tmp_path, messages
     first.release()
 
 
+@pytest.mark.slow
 def test_waiting_for_an_invisible_lease_times_out(tmp_path, messages, monkeypatch):
     monkeypatch.setattr(lease, "WARN_AFTER_S", 0.1)
     monkeypatch.setattr(lease, "_try_create_lock", lambda run, number, me: False)

@@ -122,6 +122,7 @@ def bump_format(path: Path) -> None:
         path.write_text(json.dumps({"format": 2}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["checkpoints/step-00000006/manifest.json", "status.json", *FORMATS]
 )

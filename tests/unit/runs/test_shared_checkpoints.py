@@ -78,6 +78,7 @@ def test_equal_tensors_are_written_once_by_different_nodes_and_read_once(tmp_pat
     assert sum(read_elements) == sum(stored_elements(path, "").values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key", ["hybrid/w", "sync/center", "table/0", "table/3"])
 @pytest.mark.parametrize("odd_rank", [0, 3])
 def test_a_shared_tensor_that_differs_on_one_rank_is_restored_exactly(tmp_path, key, odd_rank):
@@ -91,6 +92,7 @@ def test_a_shared_tensor_that_differs_on_one_rank_is_restored_exactly(tmp_path, 
     assert load(path, 6, states) == [values(states(rank)) for rank in range(6)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "width"), [(6, 2), (8, 4), (3, 3), (2, 1), (12, 3), (1, 1)])
 def test_resharding_averages_or_sums_state_and_reads_each_byte_once(
     tmp_path, read_elements, size, width
@@ -153,6 +155,7 @@ def test_strided_and_overlapping_pieces_add_up_in_any_block():
         assert back.equal(expected[indices])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 3])
 @pytest.mark.parametrize(
     "name",
@@ -192,6 +195,7 @@ def test_a_compact_checkpoint_is_suggested_only_where_it_saves_much(exact, compa
     assert ("checkpoint.compact = true" in CheckpointSize(exact, compact).advice()) == advises
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "width"), [(1, 1), (3, 1), (6, 3)])
 def test_resizing_loads_tensors_lazily_with_the_same_result(size, width, tmp_path, read_elements):
     def states(rank, size, width):

@@ -82,6 +82,7 @@ def formula(size, quantize=lambda x: x):
     return x_N
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica_of", "node_of", "groups"),
     [

@@ -123,6 +123,7 @@ def reference(replicas, beta, until):
     return x, rounds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica_of", "settings", "beta"),
     [

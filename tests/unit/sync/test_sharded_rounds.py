@@ -107,6 +107,7 @@ def train(rules, replica_of, node_of=None, **options):
     return np.array(run_threads(len(replica_of), program, node_of=node_of or replica_of))
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("replica_of", [PAIRS, [0, 1, 1, 0, 1], [0, 1, 1]], ids=str)
 @pytest.mark.parametrize("name", RULES)
@@ -116,6 +117,7 @@ def test_replicas_of_several_ranks_match_replicas_of_one_rank(name, replica_of):
     np.testing.assert_allclose(train(RULES[name], replica_of), expected[replica_of], atol=1e-6)
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("nccl", [True, False], ids=["nccl", "mpi"])
 @pytest.mark.parametrize("name", ["diloco", "leader", "whole vector", *BY_SHARD])
@@ -239,6 +241,7 @@ def apply_messages(comm, x_N, numba=False):
     return mean_N, n_distinct
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("n", [0, 5, BLOCK, 5 * BLOCK + 7])
 @pytest.mark.parametrize("densities", [[0.0, 0.0], [0.0, 0.02, 0.1], [1.0, 0.0, 0.3, 0.2]], ids=str)
 def test_sparse_messages_give_the_mean_over_their_senders(n, densities, monkeypatch):

@@ -109,6 +109,7 @@ def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
     return sum(run_threads(len(node_of), body, node_of=node_of))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=str)
 @pytest.mark.parametrize("name", RULES)
 def test_a_sync_round_sends_the_predicted_bytes(name: str, node_of: list[int]) -> None:

@@ -103,6 +103,7 @@ def test_node_and_cross_scopes_connect_all_replicas():
     check_replicas_connected(range(4), [[0, 1, 0, 1], [0, 0, 1, 1]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("graph", ["ring", "grid", "exponential", "one_peer", "full"])
 @pytest.mark.parametrize("size", range(1, 17))
 def test_mixing_matrices_are_doubly_stochastic_and_connect_all(graph, size):

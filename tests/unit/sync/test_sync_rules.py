@@ -16,6 +16,7 @@ POLLED = {
 }
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
 @pytest.mark.parametrize("name", rules.CASES)
@@ -35,6 +36,7 @@ def test_two_level_averaging_matches_its_reference_formula(size):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", rules.CASES)
 def test_one_rank_is_a_no_op(name):
     case = rules.CASES[name]

@@ -90,6 +90,7 @@ def train(folder, optimizer, node_of=(0, 1), steps=6, exchange=TOPK, **tables):
     return first
 
 
+@pytest.mark.slow
 @OPTIMIZERS
 @pytest.mark.parametrize(
     ("node_of", "keys"),
@@ -124,6 +125,7 @@ def test_a_dense_run_is_bitwise_identical_without_zeroing(tmp_path, monkeypatch)
     assert torch.equal(found_P, expected_P)
 
 
+@pytest.mark.slow
 @OPTIMIZERS
 def test_a_resume_with_numba_and_more_threads_is_bitwise_identical(
     tmp_path, monkeypatch, optimizer
@@ -137,6 +139,7 @@ def test_a_resume_with_numba_and_more_threads_is_bitwise_identical(
     assert found_P.numpy().tobytes() == expected_P.numpy().tobytes()
 
 
+@pytest.mark.slow
 @OPTIMIZERS
 def test_a_step_with_nan_leaves_no_trace_in_the_resumed_run(tmp_path, monkeypatch, optimizer):
     expected_P, _ = train(tmp_path / "whole", optimizer)

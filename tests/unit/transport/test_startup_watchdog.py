@@ -157,6 +157,7 @@ def start(body, abort_s=0.6, release=lambda: None):
     return messages, codes
 
 
+@pytest.mark.slow
 def test_a_single_rank_that_hangs_is_named_and_ended(fifo):
     messages, codes = start(fifo.read_bytes, release=lambda: fifo.write_bytes(b""))
     assert codes == [71]

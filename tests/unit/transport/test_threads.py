@@ -26,6 +26,7 @@ LAYOUTS = [[0], [0, 0], [0, 1], [0, 0, 0], [0, 1, 0], [0, 0, 1, 1], [0, 1, 1, 0]
 LAYOUTS += [[0, 1, 2, 0, 1, 0, 0, 3]]
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=lambda node_of: "".join(map(str, node_of)))
 def test_thread_ranks_satisfy_the_communicator_contract(
@@ -34,6 +35,7 @@ def test_thread_ranks_satisfy_the_communicator_contract(
     run_threads(len(node_of), check, node_of=node_of)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", communicators.CHECKS, ids=lambda check: check.__name__)
 def test_the_communicator_contract_holds_if_ranks_switch_only_at_waits(
     check: Callable[[Communicator], None],
@@ -61,6 +63,7 @@ REDUCER_CHECKS = [
 ]
 
 
+@pytest.mark.cross_product
 @pytest.mark.slow
 @pytest.mark.parametrize("check", REDUCER_CHECKS, ids=named)
 @pytest.mark.parametrize("node_of", LAYOUTS, ids=lambda node_of: "".join(map(str, node_of)))

@@ -144,6 +144,7 @@ class Trainer:
             self.add_loss()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "names"),
     [

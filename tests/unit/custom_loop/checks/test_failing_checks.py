@@ -7,6 +7,7 @@ from hpctrain.transport.threads import run_threads
 from tests.support.resuming import Script, assert_exact
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "function",
     [
