@@ -121,7 +121,9 @@ class FakePrograms:
         programs |= {"job-script": JOB_SCRIPT, "scontrol": COMMAND, "scancel": COMMAND}
         for name, text in programs.items():
             self.add(name, text)
-        variables = warm_environment_without_torch("hpctrain.launch.restart.command")
+        variables = warm_environment_without_torch(
+            "hpctrain.launch.restart.command", "hpctrain.runs.status_text"
+        )
         assignments = [f"{name}={shlex.quote(value)}\n" for name, value in variables.items()]
         (self.bin / "job-script.env").write_text("".join(assignments))
 

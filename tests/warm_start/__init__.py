@@ -35,9 +35,12 @@ PRELOADED = (
 )
 
 _HERE = Path(__file__).resolve().parent
+_STAND_IN = str(_HERE / "stand_in.py")
+# Importing runpy would take longer than the whole stand-in.
 _HOOK = (
     'import os; "WARM_START" in os.environ and '
-    f'__import__("runpy").run_path({str(_HERE / "stand_in.py")!r}, run_name="__main__")\n'
+    f'exec(__import__("_frozen_importlib_external").SourceFileLoader("x", {_STAND_IN!r})'
+    f'.get_code("x"), dict(__name__="__main__", __file__={_STAND_IN!r}))\n'
 )
 """The line of a .pth file, which Python runs at every start. It is idle without the variable."""
 _MAX_FOLDER_BYTES = 90
@@ -87,10 +90,10 @@ def warm_environment(folder: Path, modules: Iterable[str] = ()) -> dict[str, str
     return {"WARM_START": str(folder), "WARM_IMPORTS": " ".join([*PRELOADED, *modules])}
 
 
-def warm_environment_without_torch(module: str) -> dict[str, str]:
-    """Return the variables that preload only one module, or none if this test starts cold."""
+def warm_environment_without_torch(*modules: str) -> dict[str, str]:
+    """Return the variables that preload only these modules, or none if this test starts cold."""
     folder = os.environ.get("WARM_START")
-    return {"WARM_START": folder, "WARM_IMPORTS": module} if folder else {}
+    return {"WARM_START": folder, "WARM_IMPORTS": " ".join(modules)} if folder else {}
 
 
 def count_starts(folder: Path) -> collections.Counter[str]:
