@@ -21,7 +21,8 @@ WORKERS := 2
 # `make trainings TIER=release` runs the cases of that stage that CI leaves out.
 TIER := not release
 MARKERS = not frameworks
-SELECT = -m "($(TIER)) and ($(MARKERS))"
+FILES :=
+SELECT = -m "($(TIER)) and ($(MARKERS))" $(FILES)
 ONE_THREAD = OMP_NUM_THREADS=$${OMP_NUM_THREADS:-1}
 PYTEST = $(BIN)/python -m pytest --durations=15
 # Whole jobs wait for much of their time, so twice as many run at once and keep the cores busy.
@@ -54,7 +55,8 @@ demo: ## Train the built-in run, a CNN on handwritten digits, with 2 ranks
 	  echo "      make setup adds Horovod, which is optional, and what tests need"
 
 test: setup ## Run the fast tests: unit, 2 ranks, and the four methods (ARGS=--shuffle=SEED for another order)
-	@start=$$SECONDS; $(MAKE) unit ranks MARKERS="not slow and not frameworks" SIZES=2 --jobs=1; \
+	@start=$$SECONDS; \
+	  $(MAKE) unit ranks MARKERS="not slow and not frameworks" FILES=--skip-slow-files SIZES=2 --jobs=1; \
 	  $(MAKE) ranks SIZES=4 RANK_TESTS=$(FOUR_METHODS); \
 	  echo "make test: all passed in $$((SECONDS - start)) s"
 

@@ -14,6 +14,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from tests.support.golden_run import MLP, step_losses
 from tests.support.needs import HOROVOD
 
+pytestmark = pytest.mark.slow
+
 TREE: dict[str, Any] = MLP | {"lr": {"kind": "adascale", "base": 0.05, "reference_batch": 8}}
 TREE["train"] = {"epochs": 1}
 SHARE = 4

@@ -24,6 +24,8 @@ from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 from tests.support.needs import needs_horovod
 
+pytestmark = pytest.mark.slow
+
 Check = Callable[[Communicator, ExchangeCase], None]
 COUNTED = [topk.bytes_counted_are_bytes_stated, topk.warm_up_goes_down_to_the_density]
 """Beside optimisers of torch, which load its compiler for seconds, ranks are threads."""

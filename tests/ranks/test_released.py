@@ -14,6 +14,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from tests.support.recorded import losses
 from tests.support.stored_runs import RELEASED, stored_path
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.ranks(2)
 @pytest.mark.parametrize("name", ["attached", "loops", "measured", "trained"])

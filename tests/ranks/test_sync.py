@@ -16,6 +16,8 @@ from hpctrain.transport import tensor_collectives
 from hpctrain.transport.communicator import Communicator
 from tests.support.golden_run import MLP
 
+pytestmark = pytest.mark.slow
+
 BASE = MLP | {"batch": {"batch_global": 48}, "exchange": {"kind": "none"}, "lr": {"base": 0.03}}
 ASYNCHRONOUS = [
     {"kind": "leader", "every": 4, "asynchronous": True},

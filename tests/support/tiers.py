@@ -1,13 +1,31 @@
-"""The pytest plugin that marks the cases which CI leaves to a release; see tests/README.md."""
+"""The pytest plugin that divides the tests into the tiers of tests/README.md."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
 from hpctrain.transport.launcher_env import detect_launcher_from_env
+
+_SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow\b", re.MULTILINE)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--skip-slow-files",
+        action="store_true",
+        help="do not import files that are slow as a whole",
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if config.option.skip_slow_files and collection_path.match("test_*.py"):
+        return True if _SLOW_FILE.search(collection_path.read_text()) else None
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before -m and -k deselect anything

@@ -34,6 +34,8 @@ from hpctrain.trainer.trainer_builder import (
 from hpctrain.transport.threads import run_threads
 from tests.support.stored_runs import stored_path
 
+pytestmark = pytest.mark.slow
+
 BY_NAME = {method.name: method for method in METHODS}
 GIGABIT = Network(NetworkLink(0.0, 1.25e8))
 LARGE = "--parameters 7e9 --step-time 2s --gpus-per-node 4 --nodes 4,64,1024"
@@ -43,7 +45,6 @@ def plan(arguments: str) -> str:
     return CliRunner().invoke(app, ["plan", *shlex.split(arguments)], catch_exceptions=False).stdout
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
 def test_forecast_traffic_matches_measured_traffic(method):
     """The formulas neglect the biases, and OrthoLoCo's matrices that span two slices."""
@@ -185,7 +186,6 @@ def test_the_plan_says_where_its_latency_comes_from(link, line):
     assert line in text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("job", "advice", "call"),
     [
@@ -263,7 +263,6 @@ def test_a_released_run_supplies_size_and_step_time(run, parameters):
     assert report["origins"]["step_s"] == "measured in the run"
 
 
-@pytest.mark.slow
 def test_a_small_configuration_is_timed_and_the_released_keys_remain():
     report = json.loads(plan("--nodes 1,8 --link 200gbit,2us --batch 64 --noise 100 --json"))
     assert report["origins"]["step_s"] == "measured on this machine"
@@ -281,7 +280,6 @@ def test_a_huge_model_is_planned_without_being_allocated():
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 def test_planning_from_numbers_needs_no_torch_and_little_memory():
     argv = ["-m", "hpctrain", "plan", *LARGE.split(), "--link=1gbit"]
     done = subprocess.run(
@@ -293,7 +291,6 @@ def test_planning_from_numbers_needs_no_torch_and_little_memory():
     assert " torch\n" not in done.stderr
 
 
-@pytest.mark.slow
 def test_sigterm_ends_plan_while_it_times_the_model(tmp_path):
     (tmp_path / "killer.py").write_text(
         "import os, time, torch\n"

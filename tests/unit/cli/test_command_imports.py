@@ -10,6 +10,8 @@ import pytest
 
 from hpctrain.cli.main import COMMAND_SECTIONS
 
+pytestmark = pytest.mark.slow
+
 MODULE_OF = {
     command: f"hpctrain.cli.{module}"
     for section in COMMAND_SECTIONS.values()

@@ -19,6 +19,8 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
+pytestmark = pytest.mark.slow
+
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"
 HOROVOD = "exchange.dense_backend=horovod"
 ASYNCHRONOUS = ["exchange.kind=none", 'sync=[{kind="leader", asynchronous=true}]']

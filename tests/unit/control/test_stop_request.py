@@ -22,6 +22,8 @@ from hpctrain.control.stop_request import (
 )
 from hpctrain.errors import UsageError
 
+pytestmark = pytest.mark.slow
+
 CHILD = """
 import sys, time
 from hpctrain.control.stop_request import StopRequestWatcher, describe_stop_reason
@@ -45,7 +47,6 @@ def start(*arguments: str) -> subprocess.Popen:
     return child
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "code"),
     [

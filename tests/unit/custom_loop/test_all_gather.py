@@ -15,6 +15,8 @@ from hpctrain import attach, share
 from hpctrain.errors import UsageError
 from hpctrain.transport.threads import run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def clip(samples: int, batch: int, weighted: bool = False, comm=None) -> np.ndarray:
     """Weights after some steps of CLIP's loss, whose temperature is trained too."""
@@ -42,7 +44,6 @@ def clip(samples: int, batch: int, weighted: bool = False, comm=None) -> np.ndar
     return torch.cat([p.detach().flatten() for p in model.parameters()]).numpy().copy()
 
 
-@pytest.mark.slow
 @given(st.integers(1, 3), st.integers(2, 12), st.integers(2, 7), st.booleans())
 @settings(max_examples=20, deadline=None)
 def test_a_contrastive_loss_trains_as_in_one_process(size, samples, batch, weighted):

@@ -19,6 +19,8 @@ from hpctrain.errors import UsageError
 from hpctrain.sync import Average
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 N = 12
 
 
@@ -79,7 +81,6 @@ def test_noise_differs_between_ranks_and_rank_0_matches_a_single_process(begin):
         assert len({str(rank[name]) for rank in result}) == 3, name
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ORDERS)
 def test_data_order_is_equal_on_all_ranks_after_unequal_noise(name):
     def rank_program(comm):
@@ -315,7 +316,6 @@ def drawn_in(folder, stop_at=None):
     return script
 
 
-@pytest.mark.slow
 def test_a_resumed_run_continues_its_random_sequences(tmp_path):
     expected = run_threads(2, drawn_in(tmp_path / "whole"))
     for parts in ("as many ranks", "more"):

@@ -15,6 +15,8 @@ from hpctrain.errors import UsageError
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def test_manually_assigned_gradients_are_weighted_by_sample_count():
     def rank_program(comm):
@@ -85,7 +87,6 @@ def test_an_optimizer_that_steps_inside_the_backward_pass_is_refused():
     assert isinstance(caught.value.__cause__, UsageError)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("exchange", "moves"),
     [

@@ -14,6 +14,8 @@ import hpctrain
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 DATA = list(range(12))
 
 
@@ -143,7 +145,6 @@ def epochs(track, loader, train):
             train(batch)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "make"),
     [
@@ -214,7 +215,6 @@ ENUMERATE = "for i, x in enumerate(loader):\n train(x)\n "
 REMEDY = "Write enumerate(loader, loader.first_batch)"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "expected"),
     [

@@ -29,6 +29,8 @@ from hpctrain import attach, share
 from hpctrain.errors import UsageError
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 N = 23
 
 
@@ -139,7 +141,6 @@ def test_an_epoch_resumes_at_the_saved_batch():
                 assert other[: len(item)] == item
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2, 3, 4])
 def test_a_small_last_batch_is_weighted_by_its_sample_count(size):
     inputs = torch.randn(13, 3, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
@@ -170,7 +171,6 @@ def test_a_small_last_batch_is_weighted_by_its_sample_count(size):
         np.testing.assert_allclose(weight, alone, rtol=1e-12)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shuffled", "own generator"])
 def test_evaluating_in_mid_epoch_does_not_change_the_training_batches(kind):
     """This holds even if some ranks have fewer batches and all synchronize between batches."""
@@ -212,7 +212,6 @@ def test_a_padding_sample_has_no_weight():
     assert run_threads(3, rank_program) == [[1.5, 4.0]] * 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("samples", [8, 2])
 @pytest.mark.parametrize("weighted", [False, True])
 def test_sync_batchnorm_over_unequal_shares_matches_one_batch(samples, weighted):
@@ -308,7 +307,6 @@ class InThread(DataLoader):
         return iter(fetched.get, None)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "workers"), [(Scaled, 0), (Scaled, 1), (Moved, 0), (Prefetching, 0), (InThread, 1)]
 )

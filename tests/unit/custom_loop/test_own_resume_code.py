@@ -19,6 +19,8 @@ from hpctrain.runs.status_text import format_status
 from hpctrain.sync import Average, OrthoLoCo
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def job(out, loop, *, stop_at=None, lr=0.1, momentum=0.0, own=None):
     """Run one job with a hand-written schedule, and return the indices of its loop."""
@@ -67,7 +69,6 @@ def test_a_range_with_a_stride_is_refused(tmp_path):
     assert isinstance(caught.value.__cause__, UsageError)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize(("lr", "loads"), [(0.1, True), (0.2, True), (0.2, False)])
 def test_only_a_real_change_of_optimizer_settings_causes_a_warning(tmp_path, momentum, lr, loads):
@@ -78,7 +79,6 @@ def test_only_a_real_change_of_optimizer_settings_causes_a_warning(tmp_path, mom
     assert "lr was 0.1 and is now 0.2. " in warnings if lr == 0.2 else not warnings
 
 
-@pytest.mark.slow
 def test_new_arguments_for_a_complete_run_cause_a_warning_that_leaks_no_secret(
     tmp_path, monkeypatch, capsys
 ):

@@ -16,6 +16,8 @@ from hpctrain.sync import Average, Elastic, Leader, Qsparse
 from hpctrain.transport.failure_detection.stall_diagnosis import RankProgressStatus
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def build():
     torch.manual_seed(0)
@@ -324,7 +326,6 @@ def test_replicas_are_weighted_by_the_gradient_norm_before_clipping(passes):
         assert result == pytest.approx([-(0.75 * 0.6 - 0.25 * 0.8), -(0.75 * 0.8 + 0.25 * 0.6)])
 
 
-@pytest.mark.slow
 def test_an_elastic_center_saved_with_ignored_buffers_resumes(tmp_path):
     """Release 0.3.0 saved it as the first launch here does."""
 

@@ -28,6 +28,8 @@ from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.leaks import end_data_workers
 
+pytestmark = pytest.mark.slow
+
 N, BATCHES, EPOCHS = 22, 6, 3
 
 
@@ -227,14 +229,12 @@ def assert_resumes(make, folder, stops):
         assert not read_resume_warnings(folder / str(stop_at))
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize("kind", [case(kind) for kind in KINDS])
 def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
     assert_resumes(lambda: KINDS[kind](batch_size=4), tmp_path, [2, 7])
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 @pytest.mark.parametrize(
     ("kind", "lasting"),
@@ -254,7 +254,6 @@ def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
     assert_resumes(lambda: KINDS[kind](**options), tmp_path, [8])
 
 
-@pytest.mark.slow
 def test_a_loader_that_drops_an_early_batch_resumes_exactly(tmp_path):
     """Near the end of the epoch, workers prefetch as if no batch had been dropped."""
 
@@ -288,7 +287,6 @@ def test_consumed_samples_are_not_loaded_again(tmp_path):
     assert read == list(range(N)) * EPOCHS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shuffled", "endless"])
 def test_a_prefetched_batch_is_repeated_after_a_resume(tmp_path, kind):
     """A trainer fetches the second batch of an epoch before it trains on the first."""
@@ -358,7 +356,6 @@ def test_progress_counts_training_batches_but_not_validation(tmp_path):
     assert run_threads(2, rank_program) == [[(1, 8, 0.33), (2, 16, 0.67), (3, 22, 1.0)]] * 2
 
 
-@pytest.mark.slow
 def test_another_world_size_resumes_at_the_same_point_of_the_epoch(tmp_path, capfd):
     trained = []
 

@@ -29,6 +29,8 @@ from tests.support.configured_resume import configured
 from tests.support.fake_gpu import GPU, one_gpu
 from tests.support.resuming import Script, assert_exact, mlp, run
 
+pytestmark = pytest.mark.slow
+
 
 def exact(make, folder, ranks=1, **options):
     run_threads(ranks, lambda comm: assert_exact(make, comm, folder, **options))
@@ -113,7 +115,6 @@ MODELS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_all_model_state_is_restored(name, tmp_path):
     exact(lambda: Script(MODELS[name]()), tmp_path)
@@ -190,7 +191,6 @@ class Unfreezes(Script):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("stop_at", [6, 10])
 @pytest.mark.parametrize("adds_group", [False, True])
 def test_a_loop_that_unfreezes_layers_resumes_exactly(adds_group, stop_at, tmp_path):
@@ -317,7 +317,6 @@ def test_the_grad_scaler_inside_accelerates_optimizer_is_restored(tmp_path):
     exact(Scales, tmp_path)
 
 
-@pytest.mark.slow
 def test_ranks_with_different_models_resume(tmp_path):
     """Rank 1 has other values, as with experts, and a further layer, as in a pipeline."""
 
@@ -329,7 +328,6 @@ def test_ranks_with_different_models_resume(tmp_path):
         run_threads(1, lambda comm: run(make(comm), comm, tmp_path / "stopped"))
 
 
-@pytest.mark.slow
 def test_another_world_size_resumes_with_the_ema_of_rank_0(tmp_path):
     def script(comm):
         net, average = mlp().requires_grad_(False), mlp()

@@ -26,6 +26,8 @@ from hpctrain.sync.rule import PeriodicRule
 from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.transport.threads import run_threads
 
+pytestmark = pytest.mark.slow
+
 RULES = {
     "diloco": DiLoCo(every=3),
     "slowmo": Average(every=3, outer=SlowMo()),
@@ -92,7 +94,6 @@ class HalfStep(RuleTable):
 
 
 @pytest.mark.ci_cases("slowmo", "ortholoco", "elastic", "custom")
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", [*RULES.values(), HalfStep(every=3)], ids=[*RULES, "custom"])
 def test_weights_loaded_before_the_first_step_act_like_initial_weights(rule):
     def program(comm, seed):
@@ -145,7 +146,6 @@ SETTERS = {
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @each_rule
 @pytest.mark.parametrize(("how", "after"), [("copy", 6), ("assign", 7)])
 def test_weights_set_during_training_survive_later_rounds(rule, how, after):
@@ -161,7 +161,6 @@ def test_weights_set_during_training_survive_later_rounds(rule, how, after):
         torch.testing.assert_close(result, weights(build(5)), rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["diloco", "sparseloco"])
 @pytest.mark.parametrize("gain", [torch.nan, torch.inf])
 def test_weights_loaded_after_a_nan_survive_later_rounds(name, gain):
@@ -176,7 +175,6 @@ def test_weights_loaded_after_a_nan_survive_later_rounds(name, gain):
     torch.testing.assert_close(run_threads(2, program)[0], weights(build(5)), rtol=0, atol=1e-6)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 4])
 def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentum(after):
     def program(comm, sets):
@@ -196,7 +194,6 @@ def test_a_layer_that_one_replica_sets_is_averaged_and_others_keep_their_momentu
 
 
 @pytest.mark.ci_cases("diloco", "sparseloco", "elastic", "nested")
-@pytest.mark.slow
 @each_rule
 def test_clamping_weights_or_swapping_them_for_validation_resets_no_rule_state(rule, monkeypatch):
     def project(model):
@@ -242,7 +239,6 @@ def test_rounds_and_checkpoints_leave_swapped_out_weights_alone(tmp_path):
     run_threads(2, program)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sets_at", [5, 6, 7])
 def test_a_resume_is_exact_if_weights_are_overwritten_just_before_or_after_a_checkpoint(
     tmp_path, sets_at
@@ -262,7 +258,6 @@ def test_a_resume_is_exact_if_weights_are_overwritten_just_before_or_after_a_che
     assert torch.equal(run_threads(2, lambda comm: program(comm, "parts", 13))[0], whole[0])
 
 
-@pytest.mark.slow
 @each_rule
 def test_growing_from_one_replica_to_two_does_not_move_the_weights(tmp_path, rule):
     def program(comm, steps, lr):

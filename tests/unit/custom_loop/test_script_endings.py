@@ -27,6 +27,8 @@ from hpctrain.runs.status import read_status
 from hpctrain.sync import Average
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 DATA = torch.linspace(-1, 1, 16).reshape(8, 2)
 
 
@@ -101,7 +103,6 @@ def failure(ranks, program):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["track", "attach", "reconcile"])
 @pytest.mark.parametrize("loop", [by_break, by_return, by_while, with_steps_after_the_loop])
 def test_every_successful_ending_writes_a_checkpoint(loop, entry_point, tmp_path):
@@ -178,7 +179,6 @@ def diverge_statistics(script):
     script.model[1].running_var[0] = torch.inf
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("diverge", [diverge_weight, diverge_momentum, diverge_statistics])
 @pytest.mark.parametrize("end", ["stop", "complete"])
 def test_a_diverged_state_is_not_checkpointed(end, diverge, tmp_path, capfd):
@@ -233,7 +233,6 @@ def test_a_folder_with_only_hidden_files_is_accepted_as_a_new_run_folder(tmp_pat
     assert read_status(tmp_path).state == "complete"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("out", ["runs/a", None])
 @pytest.mark.parametrize("begun_in", ["start", "changed"])
 def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, monkeypatch):

@@ -23,6 +23,8 @@ from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.sync import Average, Leader, Nesterov
 from hpctrain.transport.threads import run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def two_weights():
     model = nn.ParameterList([torch.zeros(16, 20) for _ in range(2)])
@@ -117,7 +119,6 @@ def test_steps_of_several_optimizers_are_grouped_into_updates(updates):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("n_given", [1, 2])
 @pytest.mark.parametrize("late", [0, 1])
 def test_the_sync_period_is_kept_while_one_optimizer_has_not_yet_stepped(late, n_given):
@@ -139,7 +140,6 @@ def test_the_sync_period_is_kept_while_one_optimizer_has_not_yet_stepped(late, n
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("unfreezes", [False, True])
 @pytest.mark.parametrize(
     "exchange",
@@ -291,7 +291,6 @@ def test_a_second_optimizer_may_not_train_parameters_frozen_at_reconcile():
     run_threads(2, rank_program)
 
 
-@pytest.mark.slow
 def test_scripts_get_the_warnings_of_their_rules(capfd):
     def rank_program(comm):
         model, (optimizer, _) = two_weights()
@@ -307,7 +306,6 @@ def test_scripts_get_the_warnings_of_their_rules(capfd):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("set_to_none", [False, True])
 @pytest.mark.parametrize("size", [1, 2])
 def test_diversity_ignores_discarded_gradients(tmp_path, size, set_to_none, monkeypatch):
@@ -355,7 +353,6 @@ def hooks_and_patches(model, optimizers):
     return hooks, methods, torch.randperm, nn.init.normal_, random.shuffle, sys.exit
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("entry_point", ["attach", "reconcile", "track"])
 def test_a_refused_setup_can_be_retried_and_no_hook_remains_at_the_end(entry_point, tmp_path):
     (tmp_path / "file").touch()

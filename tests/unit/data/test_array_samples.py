@@ -21,6 +21,8 @@ from hpctrain.models.loss import per_sample_loss
 from tests.support.array_files import load_arrays, read_all, train, write_hdf5
 from tests.support.data_files import load
 
+pytestmark = pytest.mark.slow
+
 PLAIN = {"inputs": "a.h5:x", "targets": "a.h5:y"}
 
 
@@ -201,7 +203,6 @@ def test_forecast_pairs_span_files_only_where_time_is_contiguous(times, first_ro
     assert len(data.warnings) == 5 - len(first_rows)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("form", ["NETCDF3_CLASSIC", "NETCDF4", "zarr"])
 def test_each_file_may_count_time_from_its_own_start(form):
     import xarray
@@ -222,7 +223,6 @@ def test_each_file_may_count_time_from_its_own_start(form):
         load_arrays(inputs="*.data:turned", targets="*.data:turned", lead=1)
 
 
-@pytest.mark.slow
 def test_a_lazy_split_holds_each_row_once_and_a_resumed_run_keeps_its_split(monkeypatch):
     write_hdf5("a.h5", x=np.arange(50.0)[:, None], y=normal(50))
     _, released = train_test_split(None, 50, 0.2)
@@ -239,7 +239,6 @@ def test_a_lazy_split_holds_each_row_once_and_a_resumed_run_keeps_its_split(monk
     assert train(PLAIN).results == whole.results
 
 
-@pytest.mark.slow
 def test_rmse_skips_missing_values_on_any_number_of_ranks_and_predict_agrees():
     values = 280 + 5 * normal(31, 3, 4)
     values[np.random.default_rng(1).random(values.shape) < 0.3] = np.nan
@@ -252,7 +251,6 @@ def test_rmse_skips_missing_values_on_any_number_of_ranks_and_predict_agrees():
     assert results["rmse"] == pytest.approx(np.sqrt(np.nanmean(errors**2)))
 
 
-@pytest.mark.slow
 def test_predictions_have_the_units_and_axes_of_the_files():
     u, v = normal(2, 30, 3, 3)
     targets = np.stack([1000 + 50 * u, v / 10], axis=-1)

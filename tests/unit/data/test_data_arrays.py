@@ -19,6 +19,8 @@ from hpctrain.transport.threads import RankError, run_threads
 from tests.support import data_files
 from tests.support.recorded import losses
 
+pytestmark = pytest.mark.slow
+
 N = 30
 
 
@@ -65,7 +67,6 @@ def test_all_array_formats_load_the_same_samples(folder):
     assert sorted(data.train.labels()) == [0] * 8 + [1] * 8 + [2] * 8
 
 
-@pytest.mark.slow
 def test_regression_on_hdf5_has_the_same_losses_on_any_number_of_ranks(folder, tmp_path):
     def train(ranks, workers):
         tree = {

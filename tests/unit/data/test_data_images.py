@@ -25,6 +25,8 @@ from hpctrain.transport.threads import RankError, run_threads
 from tests.support import data_files
 from tests.support.recorded import losses
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
@@ -44,7 +46,6 @@ def load(folder, **keys):
     return data_files.load(ImageFolder(train="train", root=str(folder), side=8, **keys), 3)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("augment", ["none", "crop-flip"])
 def test_batches_are_the_same_with_and_without_workers(augment, folder):
     alone, shared = (load(folder, augment=augment, workers=n) for n in (0, 2))
@@ -72,7 +73,6 @@ def test_workers_do_not_receive_the_whole_file_list(folder, monkeypatch):
     assert "cat" not in str(calls)
 
 
-@pytest.mark.slow
 def test_a_run_trains_and_resumes_bitwise_identically(folder, tmp_path):
     """This holds with a damaged image, and with a notebook's folder added between two jobs."""
     images = shutil.copytree(folder / "train", tmp_path / "train")

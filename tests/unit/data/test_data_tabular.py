@@ -22,6 +22,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 from tests.support.data_files import load, load_on
 
+pytestmark = pytest.mark.slow
+
 ROWS = [(50.5 + i, i * 7 % 90, 1234.5 + 2000 * i) for i in range(40)]
 NAMES = "size,age,price\n"
 PLAIN = NAMES + "".join(f"{size},{age},{price}\n" for size, age, price in ROWS)
@@ -78,7 +80,6 @@ def unscaled_rows(data):
     return rows[rows[:, 0].argsort()]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAVED)
 def test_common_csv_dialects_are_read_or_the_error_names_the_needed_option(kind, tmp_path):
     content, key = SAVED[kind]
@@ -226,7 +227,6 @@ def test_an_integer_target_with_few_values_is_treated_as_classes(
     assert (data.spec.task, data.hint) == (task, question)
 
 
-@pytest.mark.slow
 def test_a_price_regression_learns_and_reports_its_error_in_the_targets_unit(tmp_path, monkeypatch):
     module = types.ModuleType("own_numbers")
     module.mae = lambda outputs, targets: {

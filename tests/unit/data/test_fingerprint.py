@@ -35,6 +35,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 from tests.support.data_files import load, pack, random_images, write_cifar, write_mnist
 
+pytestmark = pytest.mark.slow
+
 LARGE = bytes(range(256)) * 8192
 """2 MiB, which are more than a fingerprint reads at the start of a file."""
 
@@ -167,7 +169,6 @@ def test_one_rank_reads_a_few_blocks_of_a_large_folder_or_file(tmp_path, monkeyp
     assert sum(reads[256:]) <= 1 << 20
 
 
-@pytest.mark.slow
 def test_changed_data_cause_one_warning_on_resume_that_status_keeps(tmp_path, monkeypatch, capsys):
     ids = np.random.default_rng(0).integers(1, 50, 4000).astype("<u2")
     file, run = tmp_path / "ids.bin", tmp_path / "run"

@@ -15,6 +15,8 @@ from hpctrain.errors import HpctrainError
 from hpctrain.runs.metrics.jsonl import encode_json_line, read_jsonl
 from tests.support.data_files import idx_bytes, load, random_images, write_cifar, write_mnist
 
+pytestmark = pytest.mark.slow
+
 # Each example overwrites what the one before it left in the folder.
 some = settings(max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 
@@ -25,7 +27,6 @@ BETWEEN = st.sampled_from([" ", "  ", "\t"])
 ENDS = st.sampled_from(["\n", "\r\n", " \n", " # a comment 3:x\n", "\n\n"])
 
 
-@pytest.mark.slow
 @some
 @given(rows=ROWS, written=FORMATS, between=BETWEEN, end=ENDS, mark=st.sampled_from(["", "\ufeff"]))
 def test_libsvm_text_is_parsed_in_any_formatting(tmp_path, rows, written, between, end, mark):
@@ -107,7 +108,6 @@ def test_damaged_cifar_files_are_refused_or_give_valid_labels(tmp_path, changes,
         assert (len(train), set(train.labels()) <= set(range(10))) == (14, True)
 
 
-@pytest.mark.slow
 @some
 @given(
     lines=st.lists(

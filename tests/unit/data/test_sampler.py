@@ -18,6 +18,8 @@ from hpctrain.data.loading.sampler import (
 from hpctrain.data.non_iid_partition import partition_dirichlet
 from hpctrain.errors import ConfigError
 
+pytestmark = pytest.mark.slow
+
 SIZES = st.integers(1, 8)
 BATCHES = st.lists(st.integers(1, 40), min_size=1, max_size=12)
 COUNTS = st.integers(1, 60)
@@ -122,7 +124,6 @@ def test_the_sampler_resumes_at_any_step_on_another_number_of_ranks(
     assert got == expected
 
 
-@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batch_global=st.integers(1, 40), left=st.integers(1, 200))
 def test_samples_left_ends_a_run_exactly(n, size, batch_global, left):
     ranks, remaining = make_samplers(n, size), left
@@ -131,7 +132,6 @@ def test_samples_left_ends_a_run_exactly(n, size, batch_global, left):
     assert ranks[0].samples_seen == left
 
 
-@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), left=st.integers(1, 200))
 def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left):
     shards = uneven_shards(n, size, seed)
@@ -152,7 +152,6 @@ def test_shards_yield_every_sample_once_on_its_rank(n, size, batches, seed, left
     assert ranks[0].samples_seen == left
 
 
-@pytest.mark.slow
 @given(n=COUNTS, size=SIZES, batches=BATCHES, seed=st.integers(0, 9), stop=st.integers(0, 12))
 def test_sharded_sampling_resumes_at_the_saved_position(n, size, batches, seed, stop):
     shards = uneven_shards(n, size, seed)
@@ -227,7 +226,6 @@ def test_never_single_gives_no_rank_a_batch_of_one_sample(n, size, batches, left
         assert sorted(consumed[epoch * n : (epoch + 1) * n]) == list(range(n))
 
 
-@pytest.mark.slow
 @given(
     n=st.integers(2, 60),
     size=SIZES,

@@ -22,6 +22,8 @@ from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 
+pytestmark = pytest.mark.slow
+
 SHAPE = (20, 30)
 STEPS = 8
 ADAMW = partial(torch.optim.AdamW, lr=0.01)
@@ -103,7 +105,6 @@ def follow_the_formulas(density, algorithm="gather", clip=1.0, passes=1):
     return torch.stack([weight.detach(), adam.state[weight]["exp_avg"]])
 
 
-@pytest.mark.slow
 @SPARSE_AND_DENSE
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 def test_topk_with_adam_matches_the_reference_formulas(density, algorithm):
@@ -112,7 +113,6 @@ def test_topk_with_adam_matches_the_reference_formulas(density, algorithm):
     assert not torch.allclose(found, train(density=density, algorithm=algorithm, rule="plain"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "owner", "exclusive"])
 def test_numba_and_the_gpu_give_the_results_of_numpy(algorithm, monkeypatch):
     keys = {"density": 0.04, "algorithm": algorithm, "xi_every": 5}
@@ -170,7 +170,6 @@ def test_accumulated_passes_all_count_and_decay_the_residual_once():
     torch.testing.assert_close(train(two_passes, density=0.04), follow_the_formulas(0.04, passes=2))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["gather", "owner"])
 def test_discarded_gradients_leave_no_trace(algorithm):
     def discarding_step(weight, optimizer, scaler, rank, step):
@@ -182,7 +181,6 @@ def test_discarded_gradients_leave_no_trace(algorithm):
     assert torch.equal(train(discarding_step, **keys), train(**keys))
 
 
-@pytest.mark.slow
 @SPARSE_AND_DENSE
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_loss_scale_and_its_skipped_steps_leave_no_trace(density, fused):

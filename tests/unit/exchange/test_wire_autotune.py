@@ -17,6 +17,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.golden_run import MLP
 
+pytestmark = pytest.mark.slow
+
 AUTO = {"kind": "auto"}
 
 
@@ -82,7 +84,6 @@ def test_a_resumed_run_keeps_its_choice():
     assert set(history) == {2}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("exchange", "suggested"), [({"kind": "dense"}, True), (AUTO, False)])
 def test_a_network_bound_run_suggests_auto(tmp_path, exchange, suggested):
     tree = MLP | {"exchange": exchange, "optimiser": {"kind": "adamw"}, "train": {"steps": 105}}

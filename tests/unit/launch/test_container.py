@@ -32,6 +32,8 @@ from hpctrain.launch.container_image import LABEL_MPI, check_image_mpi_matches, 
 from hpctrain.launch.hybrid_container_mpi import detect_mpi_family
 from tests.support.isolation import system_path
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 HYDRA = "HYDRA build details:\n    Version: 5.0.2"
 

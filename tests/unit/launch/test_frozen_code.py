@@ -23,7 +23,10 @@ from hpctrain.runs.frozen import archive, changes
 from hpctrain.runs.frozen.archive import FrozenCode
 from hpctrain.runs.run_folder import RunFolder
 
-pytestmark = pytest.mark.cold  # they compare with how Python itself starts a script
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cold,
+]  # they compare with how Python itself starts a script
 
 JOB = Path("runs/a.job")
 CHAIN = JOB / "job-001"
@@ -73,7 +76,6 @@ def frozen_text(code: Path) -> str:
     return FrozenCode(str(code)).read_file("a.py").decode()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["pkg/train.py", "-u ./pkg/../pkg/train.py", "-m pkg.train", "link.py", "pkg"]
 )
@@ -132,7 +134,6 @@ def test_a_generated_module_is_found_and_frozen_source_leaves_no_bytecode():
     assert [path.name[0] for path in Path().rglob("*.pyc")] == ["c"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_workers_run_the_frozen_script(method):
     script = """import inspect, multiprocessing, sys
@@ -303,7 +304,6 @@ def test_changed_packages_are_named_in_the_log_and_stay_in_the_status(monkeypatc
     assert changes.format_code_rows(Path("run")) == [("warning", text)]
 
 
-@pytest.mark.slow
 def test_a_wrapped_script_records_its_commit_and_names_later_changes():
     script = """import a, b, added, pathlib
 from hpctrain.runs.run_folder import RunFolder
@@ -329,7 +329,6 @@ RunFolder(pathlib.Path("run"), 1).write_startup_files(None, {})
     assert "cannot be read" in run(code, *HPCTRAIN, "train", exit_code=65)
 
 
-@pytest.mark.slow
 def test_a_configured_run_calls_the_frozen_function():
     model = """from torch import nn
 def network(*_):
@@ -344,7 +343,6 @@ def network(*_):
     assert "not frozen" not in output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by_hand", [False, True])
 def test_changed_configuration_files_are_named_but_outputs_are_not(by_hand, monkeypatch, capsys):
     monkeypatch.setattr(source_search, "DATA_ENTRIES", 20)
@@ -374,7 +372,6 @@ def test_the_copied_configuration_of_a_configured_run_may_change():
     assert not FrozenCode(str(freeze_code(JOB))).manifest["configs"]
 
 
-@pytest.mark.slow
 def test_an_unfrozen_neighboring_checkout_is_reported_but_libraries_are_not():
     script = """import pathlib, sys
 sys.path += ["../checkout", "../target", "../site-packages", "../generated"]

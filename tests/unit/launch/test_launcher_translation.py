@@ -11,6 +11,8 @@ from hpctrain.errors import UsageError
 from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.submit_options import make_submit_request
 
+pytestmark = pytest.mark.slow
+
 YAML = """\
 compute_environment: LOCAL_MACHINE
 distributed_type: MULTI_GPU  # a comment
@@ -39,7 +41,6 @@ def build(command, **options):
     return build_job_from_request(request)[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "program"),
     [
@@ -184,7 +185,6 @@ def test_the_refusal_of_an_mpi_launcher_says_how_to_keep_it(command):
         build(command)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

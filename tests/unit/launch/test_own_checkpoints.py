@@ -16,6 +16,8 @@ from hpctrain.runs.resume_warnings import read_resume_warnings
 from tests.support.drawn_layouts import DisturbedDraw, Draw
 from tests.support.saving_program import SavingProgram, count_poll_calls, make_zip
 
+pytestmark = pytest.mark.slow
+
 HEADER = b'{"__metadata__": {}, "w": {"data_offsets": [0, 4]}}'
 SAFETENSORS = len(HEADER).to_bytes(8, "little") + HEADER + b"1234"
 CUT = make_zip()[:1000]
@@ -39,13 +41,11 @@ def warnings(program):
     return str(read_resume_warnings(program.folder.path))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(80), *RARE_SEEDS])
 def test_a_kill_at_any_write_loses_at_most_the_checkpoint_being_written(seed):
     Draw(seed).check()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(40), 268, 374, 433, 655, 1000, 3877])
 def test_logs_touches_pauses_and_empty_files_lose_no_further_checkpoint(seed):
     DisturbedDraw(seed).check()
@@ -422,7 +422,6 @@ def test_an_attempt_shorter_than_the_signal_lead_trains_and_awaits_a_checkpoint(
     assert stop_times.choose_quiet_end_s(300, now_s=150, end_s=270) == 270
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code", [137, 1, None])
 @pytest.mark.parametrize(
     ("earlier", "last", "ranks", "expected"),

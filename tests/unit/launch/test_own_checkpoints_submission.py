@@ -14,6 +14,8 @@ from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
 from hpctrain.launch.submit_options import make_submit_request
 from tests.support.saving_program import SavingProgram
 
+pytestmark = pytest.mark.slow
+
 RESUME = "--resume {checkpoint}"
 
 
@@ -126,7 +128,6 @@ def test_wrong_options_are_refused(options):
         parse_own_checkpoints(*options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "resume_args"),
     [
@@ -142,7 +143,6 @@ def test_braces_that_are_not_the_placeholder_get_a_warning(command, resume_args,
     assert "fills in the braces itself" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [

@@ -26,6 +26,8 @@ from hpctrain.launch.submit_options import (
 from hpctrain.runs.schedulers.registry import SCHEDULERS
 from tests.support.job_fakes import FakePrograms
 
+pytestmark = pytest.mark.slow
+
 RUN = {
     "name": "mine",
     "data": {"kind": "digits"},
@@ -101,7 +103,6 @@ def test_state_is_queried_on_the_cluster_that_accepted_the_job(fakes):
     assert (job.id, job.cluster, job.state) == ("41", "wice", "waiting")
 
 
-@pytest.mark.slow
 def test_profile_supplies_defaults_for_gpus_and_arrays(fakes):
     Path("mine.toml").write_text('scheduler = "slurm"\ngpu_kind = "a100"\nat_once = 2\n')
     options = {"gpus_per_node": 4, "site": "mine.toml"}
@@ -186,7 +187,6 @@ def test_scheduler_commands_are_called_only_from_scheduler_modules():
     assert result - scripts == {Path(f"runs/schedulers/{name}.py") for name in SCHEDULERS}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["min_nodes", "at_least"])
 def test_min_nodes_and_its_alias_work_as_keyword_profile_key_and_flag(name, fakes):
     Path("mine.toml").write_text(f'scheduler = "slurm"\nlauncher = "srun"\n{name} = 2\n')

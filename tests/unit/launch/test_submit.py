@@ -20,6 +20,8 @@ from hpctrain.launch import container_binds
 from hpctrain.launch.site_profile import Site, find_site_profile_files, load_site_profile
 from tests.support.job_fakes import FakePrograms
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 CONFIG = str(ROOT / "configs" / "digits.toml")
 SLURM = ("--scheduler", "slurm")
@@ -116,7 +118,6 @@ def test_the_job_runs_the_hpctrain_that_wrote_it(submit, fakes):
     assert f'export PATH={Path(sys.executable).parent}:"$PATH"' in text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("time_limit", "written"),
     [
@@ -273,7 +274,6 @@ def test_a_dry_run_succeeds_with_a_warning_where_slurm_does_not_answer(
     assert "warning: SLURM did not answer, so it has not checked this script" in err
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dry_run", [[], ["--dry-run"]])
 def test_settings_that_do_not_match_the_resources_are_reported_before_queueing(
     submit, monkeypatch, dry_run

@@ -20,6 +20,8 @@ from hpctrain.runs.schedulers.registry import SCHEDULERS
 from tests.support.isolation import system_path
 from tests.support.job_fakes import LAUNCHER, FakePrograms
 
+pytestmark = pytest.mark.slow
+
 CONFIG = str(Path(__file__).resolve().parents[3] / "configs" / "digits.toml")
 
 
@@ -77,7 +79,6 @@ def statuses(pbs: Pbs) -> list[int | None]:
     return [job["Exit_status"] for job in pbs.jobs()]
 
 
-@pytest.mark.slow
 @pytest.mark.cold  # one real start of `hpctrain job-script` under this scheduler
 def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     fakes.plan("saves:75", "saves:75", 0)
@@ -102,7 +103,6 @@ def test_a_run_is_continued_job_by_job_until_it_is_complete(pbs, fakes, submit):
     assert "attempt 3 ended with 0" in Path("runs/digits.job/2.pbslab.OU").read_text()
 
 
-@pytest.mark.slow
 def test_a_launcher_that_crashes_at_the_end_does_not_break_the_chain(
     pbs, fakes, submit, monkeypatch, tmp_path
 ):
@@ -126,7 +126,6 @@ def test_chain_ends_at_max_attempts(pbs, fakes, submit):
     assert "all 2 attempts used" in Path("runs/digits.job/1.pbslab.OU").read_text()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", ["stop:75", "78", "fresh:1"])
 def test_no_follow_up_job_after_a_manual_stop_or_permanent_error(step, pbs, fakes, submit):
     fakes.plan(step)
@@ -135,7 +134,6 @@ def test_no_follow_up_job_after_a_manual_stop_or_permanent_error(step, pbs, fake
     assert len(pbs.jobs()) == 1
 
 
-@pytest.mark.slow
 def test_killed_ranks_are_tried_again(pbs, fakes, submit):
     fakes.plan("kill", "kill", "kill", 0)
     submit()
@@ -143,7 +141,6 @@ def test_killed_ranks_are_tried_again(pbs, fakes, submit):
     assert (statuses(pbs), fakes.n_launches) == ([137, 137], 3)
 
 
-@pytest.mark.slow
 def test_qdel_ends_the_chain(pbs, fakes, submit):
     fakes.plan("qdel")
     submit()
@@ -151,7 +148,6 @@ def test_qdel_ends_the_chain(pbs, fakes, submit):
     assert statuses(pbs) == [271]
 
 
-@pytest.mark.slow
 def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, submit):
     fakes.add("mpirun", LAUNCHER.replace("\n", "\ntrap '' TERM\n", 1))
     fakes.plan("file", 0)
@@ -166,7 +162,6 @@ def test_ranks_that_outlive_the_time_limit_do_not_break_the_chain(pbs, fakes, su
     assert statuses(pbs)[1:] == [-29, 0]
 
 
-@pytest.mark.slow
 def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     fakes.plan(0, 75, 0, 0)
     submit("--seeds", "3,5,9")
@@ -178,7 +173,6 @@ def test_each_task_of_an_array_continues_by_itself(pbs, fakes, submit):
     assert Path("runs/digits-seed-5").is_dir()
 
 
-@pytest.mark.slow
 def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queued(pbs):
     script = 'if [ "$PBS_ARRAY_INDEX" = 1 ]; then touch ~/second; exec sleep 30; fi\n'
     command("qsub", "-N", "seeds", "-J", "0-1", text=script)
@@ -196,7 +190,6 @@ def test_an_array_that_has_begun_is_running_and_its_finished_subjob_is_not_queue
         server.join()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "in_file", "expected"),
     [("", "", "ssh"), ("", "oarsh -q", "oarsh -q"), ("rsh", "oarsh", "rsh")],
@@ -275,7 +268,6 @@ def test_fake_pbs_runs_afternotok_jobs_after_exit_75_but_not_after_0(pbs):
     assert pbs.job("3")["state"] == "F"
 
 
-@pytest.mark.slow
 def test_fake_pbs_enforces_walltime_and_refuses_qrerun(pbs):
     command("qsub", "-l", "walltime=00:00:01", text="sleep 20\n")
     command("qsub", text="qrerun $PBS_JOBID; exit $?\n")
@@ -285,7 +277,6 @@ def test_fake_pbs_enforces_walltime_and_refuses_qrerun(pbs):
     assert '"Exit_status": -29' in command("qstat", "-x", "-f", "-F", "json", "0")[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "code"),
     [
@@ -335,7 +326,6 @@ def test_fake_pbs_can_run_the_script_on_another_node(tmp_path):
     assert (done.returncode, statuses(server)) == (0, [75])
 
 
-@pytest.mark.slow
 def test_timeouts_do_not_end_the_chain(pbs, fakes, submit):
     fakes.plan("fresh:71", 71, 0)
     assert submit()[0] == 0

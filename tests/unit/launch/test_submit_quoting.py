@@ -17,6 +17,8 @@ from hpctrain.launch.submit import render_job_script
 from tests.support.job_fakes import FakePrograms
 from tests.support.scripted_job import JOB
 
+pytestmark = pytest.mark.slow
+
 NASTY = [
     "$(touch canary)", "`touch canary`", "'; touch canary; '", '"; touch canary; "', "a\nb",
     "a\n#SBATCH --nodes=99\ntouch canary", "\\", "\\\n", "$'\\x41'", "!!", "~", "*", "-rf", ":",
@@ -53,7 +55,6 @@ def test_a_quoted_text_is_one_line_and_one_word(text):
     assert done.stdout == text.encode("utf-8", "surrogateescape") + b"\0end\0"
 
 
-@pytest.mark.slow
 @settings(max_examples=30)
 @given(
     setting=TEXTS, path=TEXTS, config=TEXTS, image=TEXTS, value=TEXTS,

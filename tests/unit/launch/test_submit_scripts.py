@@ -25,6 +25,8 @@ from tests.support.golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
 from tests.support.job_fakes import COMMAND, LAUNCHER, FakePrograms
 from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def fakes(tmp_path: Path) -> FakePrograms:
@@ -137,7 +139,6 @@ def test_exit_code_75_submits_the_next_job_of_a_chain(fakes, tmp_path):
     assert fakes.recorded_argv("scontrol") == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code", [2, 65, 69, 70, 73, 78, 126, 127])
 def test_a_permanent_exit_code_is_not_requeued(code, fakes, tmp_path):
     fakes.plan(code)
@@ -145,7 +146,6 @@ def test_a_permanent_exit_code_is_not_requeued(code, fakes, tmp_path):
     assert fakes.recorded_argv("scontrol") == []
 
 
-@pytest.mark.slow
 def test_a_killed_rank_is_tried_again_twice_in_a_row(fakes, tmp_path):
     script = render_job_script(JOB, SLURM)
     fakes.plan("kill", "kill", "kill")
@@ -180,7 +180,6 @@ def test_with_spare_nodes_a_killed_run_starts_again_in_its_allocation(fakes, tmp
     assert environment["HPCTRAIN_SUCCEEDS"] == "7", "rank 0 may be on another node now"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("has_other_nodes", [True, False])
 def test_a_requeued_job_avoids_the_failed_node_if_it_can(has_other_nodes, fakes, tmp_path):
     fakes.add("squeue", '#!/bin/bash\n[[ $* != *%x ]] || echo "old[1-2]"')
@@ -195,7 +194,6 @@ def test_a_requeued_job_avoids_the_failed_node_if_it_can(has_other_nodes, fakes,
     assert fakes.recorded_argv("scontrol")[2 + len(update) :] == ["requeue", "7"]
 
 
-@pytest.mark.slow
 @pytest.mark.cold  # one real start of `hpctrain job-script` under this scheduler
 def test_a_chain_passes_on_the_excluded_nodes(fakes, tmp_path):
     fakes.add("squeue", "#!/bin/bash\n[[ $* != *%x ]] || echo old")
@@ -220,7 +218,6 @@ done
 """
 
 
-@pytest.mark.slow
 def test_the_task_whose_id_equals_the_array_id_acts_only_on_itself(fakes, tmp_path):
     fakes.add("squeue", OF_AN_ARRAY)
     fakes.plan("kill", "wait")
@@ -349,7 +346,6 @@ def test_after_stop_exit_neither_requeues_nor_resubmits(fakes, tmp_path):
     assert "#SBATCH --no-requeue" in script
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["srun", "mpirun"])
 def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     site = Site(scheduler="slurm", launcher=launcher)
@@ -367,7 +363,6 @@ def test_usr1_to_the_batch_shell_reaches_the_ranks(launcher, fakes, tmp_path):
     assert fakes.recorded_argv("scontrol") == ["requeue", "7"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("launcher", "mpi", "container"),
     [("srun", "openmpi", "x.sif"), ("mpirun", "openmpi", "x.sif"), ("mpirun", "mpich", "")],
@@ -405,7 +400,6 @@ def test_scancel_saves_and_does_not_requeue(fakes, tmp_path):
     assert "received SIGTERM" in output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
 def test_job_is_requeued_after_sigterm_at_the_time_limit(scheduler, fakes, tmp_path):
     """SIGTERM can mean either the time limit or a cancellation."""
@@ -537,7 +531,6 @@ def test_mpiruns_session_directories_are_removed_after_a_failure(fakes, tmp_path
     assert left(fakes, tmp_path) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("by", ["variable", "flag", "file"])
 def test_a_sites_own_mpirun_session_directory_is_kept(by, fakes, tmp_path):
     fakes.plan(0)
@@ -578,7 +571,6 @@ def test_a_site_may_place_the_ranks_itself(fakes, tmp_path):
     assert fakes.recorded_argv("launcher")[:4] == ["-n", "4", "-ppn", "2"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("container", ["", "x.sif"])
 @pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
 def test_ddp_option_is_passed_to_hpctrain_run(scheduler, container, fakes, tmp_path):
@@ -636,7 +628,6 @@ exec "$@"
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "setting", "unpack_works", "unpacked"),
     [
@@ -672,7 +663,6 @@ def test_a_job_that_may_be_preempted_runs_from_an_unpacked_image(
     assert list(fakes.folder.glob("hpctrain-image.*")) == ([] if tried else [left_by_a_killed_job])
 
 
-@pytest.mark.slow
 def test_the_time_to_unpack_an_image_counts_towards_the_walltime(fakes, tmp_path):
     fakes.plan(0)
     fakes.add("apptainer", APPTAINER.replace("then\n", "then\n    sleep 2\n"))

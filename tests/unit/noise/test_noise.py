@@ -31,6 +31,8 @@ from hpctrain.noise.running_average import (
     trailing_mean_sq_grad_norms,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def sums_of(samples_BP: np.ndarray, sizes: tuple[int, ...]) -> GroupSums:
     """Return the gradient statistics of groups of consecutive samples."""
@@ -98,7 +100,6 @@ def test_sampling_without_replacement_estimates_the_population_moments():
         assert np.mean(result, 0) == pytest.approx((s2 * 4 / 3, mu2 - s2 / 3), rel=1e-12)
 
 
-@pytest.mark.slow
 def test_unequal_groups_are_unbiased():
     rng = np.random.default_rng(0)
     sizes, trials, dimension = (3, 5, 8, 16), 10_000, 12
@@ -362,7 +363,6 @@ def test_steps_with_larger_batches_weigh_more_in_the_estimate():
     assert late.low < b_s
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("b_s", "dimension", "groups", "steps"),
     [(60.0, 100, 2, 30), (300.0, 100, 4, 200), (3000.0, 1000, 8, 400), (60.0, 8, 4, 300)],

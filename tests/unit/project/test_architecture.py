@@ -18,6 +18,8 @@ import pytest
 
 from hpctrain.runs.status import RunStatus
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "hpctrain"
 FILES = sorted(PACKAGE.rglob("*.py"))
@@ -149,7 +151,6 @@ def layering_error(statement: Import) -> str | None:
     return None
 
 
-@pytest.mark.slow
 def test_modules_import_only_from_lower_layers():
     faults = [
         f"{statement}\n    {fault}"
@@ -178,7 +179,6 @@ def test_the_layering_check_detects_a_forbidden_import(file, target):
     assert layering_error(Import(PACKAGE / file, 1, f"from {target} import anything", target))
 
 
-@pytest.mark.slow
 def test_there_are_no_import_cycles():
     """TYPE_CHECKING and local imports count too. Only a config may import what it builds."""
     modules = {module_of(file) for file in FILES}
@@ -224,7 +224,6 @@ def test_every_top_level_name_has_a_layer():
     assert inside == set(LOOP_LAYERS)
 
 
-@pytest.mark.slow
 def test_functions_are_short():
     long = []
     for file in FILES:
@@ -239,7 +238,6 @@ def test_functions_are_short():
     assert not long, f"at most {MAX_FUNCTION_LINES}: " + "; ".join(long)
 
 
-@pytest.mark.slow
 def test_no_for_loop_iterates_over_a_conditional_expression():
     found = []
     for file in FILES:
@@ -388,7 +386,6 @@ def loaded_by(*commands: str) -> tuple[int, set[str]]:
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["--help", "train --help", "diversity --help", "--version"])
 def test_help_imports_no_heavy_library(command):
     code, loaded = loaded_by(command)
@@ -397,7 +394,6 @@ def test_help_imports_no_heavy_library(command):
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 def test_commands_of_a_login_node_load_no_mpi():
     code, loaded = loaded_by("check", "config", "schema")
     assert code == 0
@@ -405,7 +401,6 @@ def test_commands_of_a_login_node_load_no_mpi():
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "command", ["check", "config", "submit --scheduler=pbs --nodes=2 --time=1h --dry-run"]
 )
@@ -416,7 +411,6 @@ def test_a_configuration_is_read_without_torch(command):
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "code"), [("status", 0), ("logs", 0), ("stop", 2), ("watch --once", 0)]
 )
@@ -443,7 +437,6 @@ def test_importing_the_package_loads_neither_mpi_nor_torch():
 
 
 @pytest.mark.cold
-@pytest.mark.slow
 def test_accessing_the_public_api_does_not_load_mpi():
     """Lightning asks a loaded MPI for the world size, which aborts if MPI is not initialized."""
     code = """

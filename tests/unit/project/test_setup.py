@@ -23,7 +23,10 @@ from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
 from hpctrain.launch.install.command_runner import SetupError
 from tests.support import needs
 
-pytestmark = pytest.mark.cold  # their processes need no torch, so a fork server would not pay
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.cold,
+]  # their processes need no torch, so a fork server would not pay
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -274,7 +277,6 @@ def test_the_reason_for_a_failed_horovod_build_is_recorded(tmp_path, monkeypatch
     assert needs.why_no_horovod() == "Horovod is not installed: compiling Horovod failed"
 
 
-@pytest.mark.slow
 def test_slow_command_is_ended_with_its_children(tmp_path):
     commands = steps.CommandRunner(tmp_path / "log", os.environ)
     script = f"sleep 60 & echo $! > {tmp_path}/pid; wait"
@@ -397,7 +399,6 @@ def test_setup_does_not_touch_a_venv_that_it_did_not_create(tmp_path):
     assert (tmp_path / ".venv" / "mine").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("said", [True, False], ids=["by its stamps", "by its place"])
 @pytest.mark.parametrize("arguments", [[], ["train"]])
 def test_setup_leaves_the_environment_of_another_checkout_alone(tmp_path, arguments, said):

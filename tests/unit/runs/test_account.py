@@ -24,6 +24,8 @@ from hpctrain.runs.node_hours import JobNodeUsage
 from hpctrain.transport.threads import run_threads
 from tests.support.stored_runs import all_stored_runs
 
+pytestmark = pytest.mark.slow
+
 
 def write_attempt(run, claim, job, began_s, steps, outcome="", saved=(), **more):
     """Record 20 s of start-up, 1 s for each step, and 5 s of evaluation, on 4 of 5 nodes."""
@@ -189,7 +191,6 @@ def clock(monkeypatch):
     return clock
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("place", ["top of the step", "after the update", "after the epoch"])
 @pytest.mark.parametrize("accumulated", [1, 2])
 def test_a_scripts_evaluation_and_input_time_are_separated_from_its_steps(

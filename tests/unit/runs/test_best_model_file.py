@@ -19,6 +19,8 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.recorded import lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def disk(monkeypatch):

@@ -24,6 +24,8 @@ from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 from tests.support.orthogonal_reference import muon_orthogonal
 
+pytestmark = pytest.mark.slow
+
 RULE = expand_preset(OrthoLoCo(every=2, outer=Orthogonal(lr=1.7, momentum=0.6)))
 MATRICES = {(20, 12): slice(35, 275), (4, 27): slice(295, 403)}
 """The hidden matrices of `Replica`, between an embedding, two biases and a single row."""
@@ -82,7 +84,6 @@ def formula(size, quantize=lambda x: x):
     return x_N
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica_of", "node_of", "groups"),
     [

@@ -21,6 +21,8 @@ from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 from tests.support.orthogonal_reference import muon_orthogonal
 
+pytestmark = pytest.mark.slow
+
 N = 166
 MATRICES = {35: (8, 5), 83: (4, 6), 107: (4, 6)}
 """The hidden matrix and the two experts of `Replica`, by their start."""
@@ -123,7 +125,6 @@ def reference(replicas, beta, until):
     return x, rounds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replica_of", "settings", "beta"),
     [

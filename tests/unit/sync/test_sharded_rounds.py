@@ -37,6 +37,8 @@ from tests.support.fake_communicator import FakeCommunicator
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 
+pytestmark = pytest.mark.slow
+
 PAIRS = [0, 0, 1, 1]
 RULES = {
     "average": [Average(every=2, pull=0.5)],
@@ -108,7 +110,6 @@ def train(rules, replica_of, node_of=None, **options):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("replica_of", [PAIRS, [0, 1, 1, 0, 1], [0, 1, 1]], ids=str)
 @pytest.mark.parametrize("name", RULES)
 def test_replicas_of_several_ranks_match_replicas_of_one_rank(name, replica_of):
@@ -118,7 +119,6 @@ def test_replicas_of_several_ranks_match_replicas_of_one_rank(name, replica_of):
 
 
 @pytest.mark.cross_product
-@pytest.mark.slow
 @pytest.mark.parametrize("nccl", [True, False], ids=["nccl", "mpi"])
 @pytest.mark.parametrize("name", ["diloco", "leader", "whole vector", *BY_SHARD])
 def test_rounds_on_a_gpu_match_the_cpu(name, nccl, monkeypatch):
@@ -163,7 +163,6 @@ def test_a_replica_with_nan_in_one_shard_copies_all_weights_of_the_leader():
     assert len(set(run_threads(4, program))) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "rule",
     [
@@ -189,7 +188,6 @@ def test_bfloat16_rounding_does_not_move_the_center_at_a_zero_learning_rate(rule
     run_threads(4, program, node_of=PAIRS)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", RULES)
 def test_bfloat16_stays_near_float32(name):
     expected = train(RULES[name], PAIRS)
@@ -241,7 +239,6 @@ def apply_messages(comm, x_N, numba=False):
     return mean_N, n_distinct
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [0, 5, BLOCK, 5 * BLOCK + 7])
 @pytest.mark.parametrize("densities", [[0.0, 0.0], [0.0, 0.02, 0.1], [1.0, 0.0, 0.3, 0.2]], ids=str)
 def test_sparse_messages_give_the_mean_over_their_senders(n, densities, monkeypatch):

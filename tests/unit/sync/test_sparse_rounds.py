@@ -12,6 +12,8 @@ from hpctrain.sync.qsparse import auto_outer_lr
 from hpctrain.sync.rule_order import check_groups_nested, check_rule_order
 from hpctrain.transport.threads import run_threads
 
+pytestmark = pytest.mark.slow
+
 SPARSE = rules.CASES["sparseloco"].rule
 DILOCO = Average(every=2, outer=Nesterov(lr=0.7, momentum=0.9))
 PAIRS = [0, 0, 1, 1]
@@ -21,7 +23,6 @@ def test_the_default_keys_give_an_outer_learning_rate_of_exactly_one():
     assert auto_outer_lr(1.0, Qsparse().density, Qsparse().residual_decay) == 1.0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("density", "decay"), [(1 / 64, 0.95), (1 / 64, 0.85), (1 / 8, 0.8)])
 def test_the_outer_learning_rate_compensates_for_the_residual_decay(density, decay):
     random, n = np.random.default_rng(0), 4096

@@ -18,6 +18,8 @@ from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.threads import RankError, run_threads
 
+pytestmark = pytest.mark.slow
+
 
 def build_rule(comm, module, config, group_of=None):
     """Return a rule over single-rank replicas, and its payload."""

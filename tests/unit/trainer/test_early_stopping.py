@@ -21,6 +21,8 @@ from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.recorded import lines
 
+pytestmark = pytest.mark.slow
+
 
 def scores(outputs, targets):
     """No mean over samples: the rank correlation of neighbours, and the worst class."""
@@ -116,7 +118,6 @@ def test_custom_metrics_accept_padded_half_precision_predictions(tmp_path):
         train(tmp_path / "unequal", 1, **keys)
 
 
-@pytest.mark.slow
 def test_the_best_model_is_kept_across_a_resume(tmp_path):
     uninterrupted, rows = train(tmp_path / "whole", 2, 40, lr=1.5, keep_best="loss")
     best = min(rows, key=lambda line: line["loss"])

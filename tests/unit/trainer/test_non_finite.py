@@ -25,6 +25,8 @@ from tests.support.fake_gpu import one_gpu
 from tests.support.golden_run import MLP, step_losses
 from tests.support.recorded import lines
 
+pytestmark = pytest.mark.slow
+
 SPOILED: set[int] = set()
 """Steps at which every rank's gradient has entries that are NaN."""
 PASSES = iter(range(1000))
@@ -72,7 +74,6 @@ def train(folder: Path, ranks: int, resume: str = "never", **tables: Any) -> lis
     return step_losses(folder)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("ranks", "tables"), CASES.values(), ids=CASES)
 def test_a_non_finite_step_fails_and_the_run_resumes_from_its_checkpoint(
     ranks, tables, tmp_path, monkeypatch

@@ -9,6 +9,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 LAUNCHED = {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "1"}
 SEND_SIGUSR1 = "import os, signal; os.kill(os.getpid(), signal.SIGUSR1)\n"
 PRINT_REASON = """from hpctrain.control.stop_request import StopRequestWatcher, describe_stop_reason

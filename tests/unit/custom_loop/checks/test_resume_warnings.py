@@ -16,6 +16,8 @@ from hpctrain.transport.threads import run_threads
 from tests.support.omitted_state import OMISSIONS, once, scaled_step, step
 from tests.support.resuming import Script, assert_exact, mlp
 
+pytestmark = pytest.mark.slow
+
 
 class Uses(Script):
     """Has a further object, which `act(object, script)` uses after each batch."""
@@ -31,7 +33,6 @@ class Uses(Script):
         self.act(self.extra, self)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", OMISSIONS)
 def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
     category, make, act = OMISSIONS[name]
@@ -77,7 +78,6 @@ HARMLESS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", HARMLESS)
 def test_no_warning_if_no_state_is_lost(name, tmp_path):
     make, act = HARMLESS[name]
@@ -123,7 +123,6 @@ class Accumulates(Script):
             self.optimizer.zero_grad()
 
 
-@pytest.mark.slow
 def test_a_stop_waits_for_the_end_of_a_long_accumulation(tmp_path):
     options = {"stop_at": 3, "batches": 120, "epochs": 2}
     assert run_threads(1, lambda comm: assert_exact(Accumulates, comm, tmp_path, **options)) == [
