@@ -6,9 +6,11 @@ written its checkpoint.
 
 from __future__ import annotations
 
+import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from multiprocessing import active_children
 from multiprocessing.process import BaseProcess
 from multiprocessing.util import Finalize
@@ -42,6 +44,7 @@ def shield_workers_from_signals() -> Iterator[None]:
 
     The workers must use `IgnoreStopSignals` as their `worker_init_fn`.
     """
+    _kill_workers_at_exit(os.getpid())
     before = active_children()
     try:
         with stop_signals_blocked():
@@ -72,8 +75,14 @@ def _kill_remaining_workers() -> None:
             worker.kill()
 
 
-# At exit, kill the workers before multiprocessing waits for them.
-Finalize(None, _kill_remaining_workers, exitpriority=0)
+@cache
+def _kill_workers_at_exit(pid: int) -> None:
+    """Have the workers killed before multiprocessing waits for them, once in each process.
+
+    A finalizer runs only in the process that created it, so a forked rank needs its own.
+    """
+    _WORKERS.clear()  # any that are listed belong to the parent
+    Finalize(None, _kill_remaining_workers, exitpriority=0)
 
 
 class IgnoreStopSignals:
