@@ -6,20 +6,17 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).with_name("drawn_loops.py")
-SCRIPTS = ("attach", "reconcile", "track")
 CALLBACKS = ("lightning", "transformers")
 
 
 @pytest.mark.parametrize(
     ("entry_points", "seeds"),
     [
-        (SCRIPTS, (0, 2)),
-        (SCRIPTS, (2, 6)),
+        (("attach", "reconcile", "track"), (0, 6)),
         pytest.param(CALLBACKS, (3, 5), marks=pytest.mark.frameworks(*CALLBACKS)),
     ],
-    ids=["scripts", "more scripts", "callbacks"],
+    ids=["scripts", "callbacks"],
 )
-@pytest.mark.ci_cases("scripts", "callbacks")
 def test_drawn_loops_train_as_ddp_and_ignore_discarded_gradients(run_ranks, entry_points, seeds):
     options = ["--seeds", *seeds, "--entry-points", *entry_points]
     done = run_ranks(2, "-m", "hpctrain", "run", "--ddp", SCRIPT, *options)

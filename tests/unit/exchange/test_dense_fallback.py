@@ -38,3 +38,15 @@ def test_a_changed_link_speed_switches_the_mode():
     assert set(modes[7:407]) == {False}
     assert modes[407:411] == [False, True, False, True]
     assert set(modes[411:]) == {True}
+
+
+@pytest.mark.parametrize("chosen", [False, True])
+def test_a_gain_below_the_hysteresis_does_not_switch_the_mode(chosen):
+    def seconds(step, dense):
+        if dense == chosen:
+            return 1.0
+        return 3.0 if step < 100 else 0.95
+
+    modes = simulate_modes(seconds, 500)
+    assert (not chosen) in modes[405:411]  # the retry
+    assert set(modes[411:]) == {chosen}

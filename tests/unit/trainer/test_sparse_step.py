@@ -17,6 +17,7 @@ from hpctrain.compress.topk.apply_numba import update_with_adamw
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.control import build_optimizer
 from hpctrain.errors import NonFinite
+from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer.sparse_adamw import SparseAdamWOptimizer, update_with_numpy
 from hpctrain.params import autograd_gradients
 from hpctrain.trainer.trainer_builder import (
@@ -187,3 +188,13 @@ def test_the_adamw_kernel_rounds_alike_on_a_processor_without_avx_or_fma():
     program = f"import runpy; runpy.run_path({str(Path(__file__))!r})[{check!r}]()"
     generic = os.environ | {"NUMBA_CPU_NAME": "generic"}
     assert subprocess.run([sys.executable, "-c", program], env=generic, check=False).returncode == 0
+
+
+@pytest.mark.parametrize(("gives", "starts_early"), [("update", False), ("gradient", True)])
+def test_an_exchange_that_decays_weights_waits_until_their_noise_is_removed(
+    tmp_path, monkeypatch, gives, starts_early
+):
+    optimizer = {"kind": "sgd", "weight_decay": 0.05}
+    monkeypatch.setattr(ExchangeContext, "may_perturb_parameters", True)
+    _, ctx = train(tmp_path, optimizer, steps=1, exchange=TOPK | {"gives": gives})
+    assert ctx.exchange.starts_early == starts_early
