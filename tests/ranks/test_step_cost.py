@@ -19,7 +19,7 @@ from tests.ranks import ddp_scripts
 
 world = ddp_scripts.world
 folder = ddp_scripts.folder
-pytestmark = [pytest.mark.slow, pytest.mark.ranks(2)]
+pytestmark = pytest.mark.ranks(2)
 
 
 class Counter(TorchDispatchMode):

@@ -31,8 +31,6 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 from tests.support.stored_runs import stored_path
 
-pytestmark = pytest.mark.slow
-
 
 def train(folder, data, model=None, resume="never", **sections):
     tree = {
@@ -102,6 +100,7 @@ SAVED_AS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SAVED_AS)
 def test_common_table_file_formats_give_the_same_predictions(name, beams, tmp_path, monkeypatch):
     result, table = beams
@@ -135,6 +134,7 @@ def test_unknown_categories_and_empty_cells_keep_their_rows(beams, tmp_path, mon
     assert 'material holds "pine" in row 2, but training knew only oak, stél' in warnings[0]
 
 
+@pytest.mark.slow
 def test_the_memory_does_not_grow_with_the_rows(beams, tmp_path, monkeypatch):
     monkeypatch.setattr(inputs, "_TABLE_ROWS", 1000)
     peaks = []
@@ -250,6 +250,7 @@ def test_category_codes_are_parsed_alike_in_training_and_prediction(listed, tmp_
     assert_predicts_as_validated(result, ["01.1", "01.10", "007"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listed", [["01", "02", "3"], ["1", "2", "3"]])
 def test_a_released_run_keeps_reading_codes_as_numbers(listed, tmp_path):
     data = write_codes(tmp_path) | {"words": {"code": listed}}
