@@ -2,6 +2,7 @@
 
     python -m benchmarks.speed.array_files reading
     python -m benchmarks.speed.array_files start-up    # needs strace
+    python -m benchmarks.speed.array_files release --checkout FOLDER    # beside another version
 
 Each run is appended to benchmarks/results/array_files.jsonl.
 """
@@ -168,11 +169,88 @@ def measure_start_up():
         yield start("part*.h5", ranks, counts_opens=True)
 
 
+TIME_LOADING = """
+import json, sys, time, numpy, torch
+from hpctrain.data import ArrayFiles
+from hpctrain.transport.threads import run_threads
+
+for line in sys.stdin:
+    config = ArrayFiles(**json.loads(line))
+    started = time.perf_counter()
+    (data,) = run_threads(1, lambda comm: config.load(comm, 0))
+    loaded = time.perf_counter()
+    rng = numpy.random.default_rng(0)
+    count = 0
+    while time.perf_counter() - loaded < 0.3:
+        count += len(data.train.batch(rng.choice(len(data.train), 64, replace=False), 0)[0])
+    rate = count / (time.perf_counter() - loaded)
+    data.close()
+    print(json.dumps({"start_s": loaded - started, "samples_per_s": rate}), flush=True)
+"""
+
+
+def write_days(name, first_day, values):
+    """Write fields with coordinates, and without a _FillValue, which costs the most to read."""
+    import netCDF4
+
+    units = {"time": "days since 1990-01-01", "lat": "degrees_north", "lon": "degrees_east"}
+    with netCDF4.Dataset(name, "w") as file:
+        for axis, length in zip(units, values.shape, strict=True):
+            file.createDimension(axis, length)
+            file.createVariable(axis, "f8", (axis,)).units = units[axis]
+            file[axis][:] = np.arange(length) + (first_day if axis == "time" else 0)
+        file.createVariable("x", "f4", tuple(units)).units = "K"
+        file["x"][:] = values
+
+
+def write_release_cases():
+    """Write the files, and yield each case's keys of [data] and its number of turns."""
+    inputs = np.random.default_rng(0).standard_normal(SHAPE, "f4").round(2)
+    for name in STORAGE:
+        if name != "long-chunks.h5":
+            write_and_open(name, inputs)
+            yield {"inputs": f"{name}:x", "targets": f"{name}:y"}, TURNS
+    write_days("days.nc", 0, inputs)
+    yield {"inputs": "days.nc:x", "targets": "days.nc:x", "lead": 1, "standardize": True}, TURNS
+    for number in range(10_000):
+        write_days(f"part{number}.nc", 4 * number, inputs[:4, :12, :16])
+        with h5py.File(f"part{number}.h5", "w") as file:
+            file["x"] = inputs[:4, :12, :16]
+    for name, lead in (("part*.h5:x", 0), ("part*.nc:x", 0), ("part*.nc:x", 1)):
+        yield {"inputs": name, "targets": name, "lead": lead, "standardize": True}, 3
+
+
+def measure_beside_release(checkout):
+    """Load and read the same files in turns with this version and with another checkout."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    command = [sys.executable, "-c", TIME_LOADING]
+    with (
+        subprocess.Popen(command, cwd=checkout, **pipes) as release,
+        subprocess.Popen(command, cwd=ROOT, **pipes) as current,
+    ):
+        for keys, n_turns in write_release_cases():
+            turns = {"release": [], "current": []}
+            for _ in range(n_turns):
+                for found, process in zip(turns.values(), (release, current), strict=True):
+                    print(json.dumps(keys | {"root": os.getcwd()}), file=process.stdin, flush=True)
+                    found.append(json.loads(process.stdout.readline()))
+            yield keys | {
+                f"{version}_{name}": round(statistics.median(turn[name] for turn in found), 2)
+                for name in ("start_s", "samples_per_s")
+                for version, found in turns.items()
+            }
+
+
 def main():
     measurements = {"reading": measure_reading, "start-up": measure_start_up}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("measurement", choices=measurements)
-    name = parser.parse_args().measurement
+    parser.add_argument("measurement", choices=[*measurements, "release"])
+    parser.add_argument("--checkout", type=os.path.abspath, help="the other version's source")
+    args = parser.parse_args()
+    name = args.measurement
+    if name == "release" and not args.checkout:
+        parser.error("release needs --checkout")
+    measurements["release"] = lambda: measure_beside_release(args.checkout)
     commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True)
     run = {"measurement": name, "commit": commit.strip(), "machine": describe_machine(), "rows": []}
     with tempfile.TemporaryDirectory() as folder:

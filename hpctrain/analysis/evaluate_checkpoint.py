@@ -13,8 +13,6 @@ from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
 from hpctrain.trainer import trainer_builder
-from hpctrain.trainer.custom_metrics import CustomMetrics
-from hpctrain.trainer.evaluator import compute_validation_metrics
 from hpctrain.trainer.trainer_builder import TrainCommandOptions, build_or_resume_trainer
 
 
@@ -55,8 +53,6 @@ def evaluate_checkpoint(
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
-            custom = CustomMetrics(trainer.ctx)
-            ctx = trainer.ctx
-            results = compute_validation_metrics(ctx, ctx.comm, custom.store_batch_outputs)
-            results = results | custom.gather_and_compute(ctx.comm)
+            built_in, by_variable, custom = trainer.evaluator.measure()
+        results = built_in | by_variable | custom
         return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)

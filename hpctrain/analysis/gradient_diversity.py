@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.control.device_setup import choose_device, set_thread_count
 from hpctrain.control.rng_state import RngState
 from hpctrain.errors import ConfigError
@@ -22,7 +23,7 @@ from hpctrain.noise.gradient_diversity import GradientDiversity, PerSampleGradie
 from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load_data
 
 
@@ -95,7 +96,9 @@ def measure_gradient_diversity(
     ckpt = None if checkpoint is None else find_and_broadcast_checkpoint(checkpoint, comm)
     device = choose_device(run.train.device, comm, share=run.train.share_gpus)
     set_thread_count(run.train.threads, comm)
-    data = load_data(run, comm)
+    if ckpt and (folder := find_enclosing_run_folder(ckpt.path)):
+        run = with_saved_class_labels(run, folder)
+    data = load_data(run, comm, ckpt.path if ckpt else None)
     rng = RngState(run.seed, comm.rank)
     flat = build_model(run, data, device, rng, comm, None if ckpt is None else ckpt.path)
     if ckpt is not None:

@@ -49,8 +49,10 @@ def check(
 
         unread = check_csv_and_libsvm_files(loaded.run.data)
     if not missing and isinstance(loaded.run.data, ArrayFiles):
-        factory, arguments = loaded.run.data.get_dataset_factory()
-        factory(*arguments)  # opening the files validates them
+        from hpctrain.data.arrays.source import check_arrays
+
+        for warning in check_arrays(loaded.run.data.for_model(loaded.run.model.kind)):
+            print_to_stderr(f"warning: {warning}")
     # A kind such as "module:function" is the user's own code.
     unchecked = [kind for kind in (loaded.run.data.kind, loaded.run.model.kind) if ":" in kind]
     verdict = "valid, but its data are missing" if missing else "good"

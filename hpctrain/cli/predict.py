@@ -27,7 +27,8 @@ def predict(
         ),
     ],
     out: Annotated[
-        Path, typer.Option(metavar="FILE", help="The .csv file to write; for arrays also .npy.")
+        Path,
+        typer.Option(metavar="FILE", help="The .csv file to write; for arrays also .npy or .nc."),
     ] = Path("predictions.csv"),
     best: Annotated[
         bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")

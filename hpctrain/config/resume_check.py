@@ -24,6 +24,8 @@ _RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
+_FORECAST_KEYS = ("history", "predict_change")
+"""Keys of [data] that define what the model takes and returns, so that a run cannot change them."""
 _STATISTICS = ("mean", "std", "target_mean", "target_std")
 _INFERRED_DATA_KEYS = tuple(f"data.{key}" for key in (*_STATISTICS, "classes", "words"))
 """Keys that a run infers from its data and saves, unless the configuration gives them."""
@@ -111,16 +113,35 @@ def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, An
     """Return the keys of a run's saved [data] section that a resume takes over.
 
     Up to 0.7.0, hpctrain split every dataset in memory and decoded no array, and had no such keys.
+    Up to 0.8.0, it aligned no arrays.
     """
     kept = {"split_in_memory": saved.get("split_in_memory", True)}
+    fields = type(data).model_fields
+    fixed = {}
     if isinstance(data, ArrayFiles) and saved.get("kind") == "arrays":
+        fixed = {key: saved.get(key, fields[key].default) for key in _FORECAST_KEYS}
+        kept["align"] = saved.get("align", False)
         kept["decode"] = saved.get("decode", False)
         if saved.get("standardize") == data.standardize:
             kept |= {key: saved[key] for key in _STATISTICS if saved.get(key)}
     # Use a saved value only where the requested value equals the default. An explicit default is
     # not treated as the user's choice, because `hpctrain config` prints all defaults.
-    fields = type(data).model_fields
-    return {key: value for key, value in kept.items() if getattr(data, key) == fields[key].default}
+    return fixed | {key: kept[key] for key in kept if getattr(data, key) == fields[key].default}
+
+
+def describe_kept_forecast(requested: Run, resumed: Run) -> str:
+    """Return a warning if a resumed forecast cannot take the requested inputs or targets. Local."""
+    kept = [
+        f"{change.key} = {change.after} instead of {change.before}"
+        for change in diff_configs(requested, resumed)
+        if change.key.removeprefix("data.") in _FORECAST_KEYS
+    ]
+    if not kept:
+        return ""
+    return (
+        f"warning: this run keeps {' and '.join(kept)}, because its model was trained that way. "
+        "Give another folder (--out) to train with the new settings"
+    )
 
 
 def _has_non_nfc_unicode(value: object) -> bool:

@@ -433,8 +433,15 @@ class ArrayFiles(OnDisk, ItemSource):
     prefetch: int = Field(default=1, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none."""
     lead: int = Field(default=0, ge=0)
-    """Number of rows by which a target lies ahead of its input, for forecasts. Pairs span files
-    only where the time coordinate continues, and the last pairs are held out for validation.
+    """Number of rows by which a target lies ahead of its input, for forecasts. Rows are then sorted
+    by time, no pair spans a hole, and the last pairs are held out for validation.
+    """
+    history: int = Field(default=1, ge=1)
+    """Number of consecutive rows in a forecast's input. They become channels, the oldest first."""
+    predict_change: bool = False
+    """Train a forecast on the change since its last input row, scaled by the spread of these
+    changes. Errors and predictions stay in the original units. It needs `standardize`, and each
+    target must be one of the inputs.
     """
     channels_last: bool | Literal["inputs", "targets"] = False
     """Move the channels from the last axis to the first. True moves them in the inputs and the
@@ -456,6 +463,13 @@ class ArrayFiles(OnDisk, ItemSource):
     """Apply the attributes scale_factor, add_offset, _Unsigned, _FillValue and missing_value. If
     false, the stored numbers are used. Runs started before 0.8.0 keep using them automatically.
     """
+    align: bool = True
+    """Match files by their axes, coordinates and times, and take values outside a valid range and
+    NetCDF's default fill value for gaps. If false, files are joined as they are stored, and a
+    mismatch only warns. Runs started before 0.9.0 keep false automatically.
+    """
+    _levels_are_channels: bool = PrivateAttr(default=False)
+    _trained_fields: dict[str, Any] = PrivateAttr(default_factory=dict)
 
     @model_validator(mode="after")
     def _check_arrays_and_statistics(self) -> ArrayFiles:
@@ -464,6 +478,40 @@ class ArrayFiles(OnDisk, ItemSource):
         if not self.standardize and (self.std or self.target_mean or self.target_std):
             raise ValueError("std, target_mean and target_std need standardize = true")
         return self
+
+    @model_validator(mode="after")
+    def _check_forecast(self) -> ArrayFiles:
+        if not self.lead and (self.history > 1 or self.predict_change):
+            raise ValueError("history and predict_change need a forecast; set lead, or remove them")
+        if not self.predict_change:
+            return self
+        if not self.standardize or self.collate:
+            raise ValueError("predict_change needs standardize = true, and no collate function")
+        inputs = [self.inputs] if isinstance(self.inputs, str) else self.inputs
+        for target in [self.targets] if isinstance(self.targets, str) else self.targets:
+            if target not in inputs:
+                raise ValueError(
+                    f'predict_change needs the last value of the target "{target}"; add it to '
+                    "inputs, or remove predict_change"
+                )
+        return self
+
+    @property
+    def levels_are_channels(self) -> bool:
+        """True if the model takes only two axes of space, so that a list's others are channels."""
+        return self._levels_are_channels
+
+    @property
+    def trained_fields(self) -> dict[str, Any]:
+        """The `DataSets.fields` that the run has stored, to which these files are fitted."""
+        return self._trained_fields
+
+    def for_model(self, kind: str, trained_fields: dict[str, Any] | None = None) -> ArrayFiles:
+        """Return a copy for a `model.kind`, and for the grid on which it was trained. Local."""
+        source = self.model_copy()
+        source._levels_are_channels = kind == "unet"
+        source._trained_fields = trained_fields or {}
+        return source
 
     def list_arrays(self) -> dict[str, str]:
         """Return the name of each array by its key, such as "targets" or "inputs[1]". Local."""

@@ -30,6 +30,8 @@ _BLOCKS_PER_FILE = 64
 _FILES_PER_FOLDER = 256
 _BLOCKS_PER_FOLDER = 2 * _FILES_PER_FOLDER
 _GZIP_TRAILER_BYTES = 8
+_CHUNKS = " chunks"
+"""Ends the key of a Zarr array's second fingerprint, which an older checkpoint may lack."""
 
 
 class _Fingerprint(NamedTuple):
@@ -65,6 +67,8 @@ def fingerprint_data(source: config.Source, data: DataSets, comm: Communicator) 
             with suppress(OSError, DataError):
                 samples = data.test if key == "test" else data.train
                 found[key] = _fingerprint_path(source, path, samples)
+                if isinstance(source, config.ArrayFiles):
+                    found |= _fingerprint_zarr_chunks(source, key, path)
         return found
 
     return json.dumps(run_on_local_rank_zero(comm, read_all), sort_keys=True)
@@ -80,8 +84,9 @@ def find_changed_data(source: config.Source, saved: str, current: str) -> dict[s
     return {
         key: path
         for key, path in _find_files_if_present(source).items()
-        if key in before and key in now
-        if _Fingerprint(*now[key]).differs_from(_Fingerprint(*before[key]))
+        for entry in (key, key + _CHUNKS)
+        if entry in before and entry in now
+        if _Fingerprint(*now[entry]).differs_from(_Fingerprint(*before[entry]))
     }
 
 
@@ -114,8 +119,37 @@ def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _F
     return _fingerprint_folder(sorted(parts))
 
 
+def _fingerprint_zarr_chunks(
+    source: config.ArrayFiles, key: str, path: Path
+) -> dict[str, _Fingerprint]:
+    """Return the fingerprint of some chunks of a key's array, or {} if it is not in Zarr."""
+    folder = base_folder(path)
+    member = source.list_arrays()[key].partition(":")[2].strip("/")
+    stores = _spread(list_matches(path), _FILES_PER_FOLDER)
+    arrays = [folder / store / member for store in stores if (folder / store).is_dir()]
+    chunks = _pick_files(arrays, _FILES_PER_FOLDER)
+    return {key + _CHUNKS: _fingerprint_folder(chunks)} if arrays else {}
+
+
+def _pick_files(paths: list[Path], count: int) -> list[str]:
+    """Return about `count` files, evenly spread below `paths`, without listing all folders."""
+    files = [str(path) for path in paths if not path.is_dir()]
+    folders = [path for path in paths if path.is_dir()]
+    for folder in folders:
+        share = count // len(folders)
+        names = [name for name in list_matches(folder / "*") if name not in ZARR_METADATA]
+        files += _pick_files([folder / name for name in _spread(names, share)], share)
+    return files
+
+
+def _spread(names: list[str], count: int) -> list[str]:
+    """Return at most `count` evenly spaced names, including the last."""
+    count = min(count, len(names))
+    return [names[(index + 1) * len(names) // count - 1] for index in range(count)]
+
+
 def _file_to_hash(path: Path) -> str:
-    """Return a file itself, or the metadata of a Zarr store, whose chunks are too many to list."""
+    """Return a file itself, or the metadata of a Zarr store."""
     for name in ZARR_METADATA:
         if (path / name).exists():
             return str(path / name)

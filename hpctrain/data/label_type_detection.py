@@ -49,7 +49,7 @@ def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndar
         targets = targets[:, 0]
     if targets.ndim != 2:
         values = targets if ignored is None else targets[targets != ignored]
-        if not np.isfinite(values).all() or (values % 1).any() or (values < 0).any():
+        if not ((values >= 0) & (values < np.float64(2**63))).all() or (values % 1).any():
             return None
         return targets.astype(np.int64)
     is_one_hot = ((targets == 0) | (targets == 1)).all() and (targets.sum(1) == 1).all()

@@ -35,10 +35,19 @@ from hpctrain.transport.launcher_env import detect_launcher_from_env
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]
 """The loss and the correctness (accuracy) of each sample or token."""
+OnErrors = Callable[[Tensor, Tensor], None]
+_FLOAT32_SCALES = (1e-30, 1e30)
+"""Targets of another magnitude come too close to the limits of float32."""
 
 
 def per_sample_loss(
-    module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData, *, compiles: bool = False
+    module: nn.Module,
+    spec: Spec,
+    inputs: BatchData,
+    targets: BatchData,
+    *,
+    compiles: bool = False,
+    on_errors: OnErrors | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Run the forward pass and return each sample's loss and correctness. Local.
 
@@ -53,6 +62,7 @@ def per_sample_loss(
             and the model's outputs are (B, classes, ...).
         compiles: Compile the per-token or per-pixel loss with `torch.compile`. It then reads the
             outputs in their own dtype and allocates nothing of their size except the gradient.
+        on_errors: Receives a regression's errors (B, n_outputs), which are 0 at gaps, and targets.
 
     Returns:
         loss_B, differentiable and in the parameters' dtype even under autocast, and correct_B in
@@ -108,6 +118,8 @@ def per_sample_loss(
         error_BK = outputs - targets.to(dtype).reshape(outputs.shape)
         if spec.has_gaps:
             error_BK = error_BK.masked_fill(targets.isnan().reshape(outputs.shape), 0)
+        if on_errors:
+            on_errors(error_BK, targets)
         loss_B = error_BK.square().sum(1) / 2
         return loss_B, torch.full_like(error_BK[:, 0].detach(), torch.nan)  # there is no accuracy
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
@@ -172,13 +184,21 @@ def count_loss_targets(
 
 
 def validation_loss(
-    module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData, *, compiles: bool = False
+    module: nn.Module,
+    spec: Spec,
+    inputs: BatchData,
+    targets: BatchData,
+    *,
+    compiles: bool = False,
+    on_errors: OnErrors | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return each sample's loss and correctness, detached, for validation. Local.
 
     The arguments are those of `per_sample_loss`.
     """
-    compute = partial(per_sample_loss, module, spec, inputs, targets, compiles=compiles)
+    compute = partial(
+        per_sample_loss, module, spec, inputs, targets, compiles=compiles, on_errors=on_errors
+    )
     loss_B, correct_B = call_no_grad_if_possible(compute)
     return loss_B.detach(), correct_B
 
@@ -208,6 +228,12 @@ def regression_rmse(
 
 def to_original_units(values: Tensor, spec: Spec) -> Tensor:
     """Undo the standardization of outputs or targets (B, ...), whose channels come first. Local."""
+    smallest, largest = _FLOAT32_SCALES
+    if (
+        min(spec.target_std) < smallest
+        or max(map(abs, spec.target_mean + spec.target_std)) > largest
+    ):
+        values = values.double()
     mean_C = values.new_tensor(spec.target_mean)
     std_C = values.new_tensor(spec.target_std)
     values_BCN = values.reshape(len(values), len(mean_C), -1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -26,12 +27,14 @@ class DataDescription:
     classes: list[str]
     input_columns: list[str]
     matched_by_value: list[str] = field(default_factory=list)
+    fields: dict[str, Any] = field(default_factory=dict)
+    """The axes, coordinates and units of array files; see `data.arrays.fields`."""
 
     @classmethod
     def of(cls, data: DataSets) -> DataDescription:
         """Describe loaded datasets. Local."""
         classes = [*map(str, data.classes)]
-        return cls(data.spec, classes, [*data.input_columns], [*data.matched_by_value])
+        return cls(data.spec, classes, [*data.input_columns], [*data.matched_by_value], data.fields)
 
 
 def write_data_description(folder: Path, data: DataSets) -> None:

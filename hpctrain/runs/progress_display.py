@@ -240,7 +240,12 @@ def _evaluation_summary_rows(results: Mapping[str, float]) -> list[tuple[str, st
     """
     rows = []
     for name in [name for name in results if not name.startswith(("replica_", "leader_"))]:
-        rows.append((f"validation {name}", format_metric(name, results[name])))
+        if name.startswith("persistence_") and name.removeprefix("persistence_") in results:
+            continue
+        text = format_metric(name, results[name])
+        if (persistence := results.get(f"persistence_{name}")) is not None:
+            text += f" (persistence {format_metric(name, persistence)})"
+        rows.append((f"validation {name}", text))
         if f"replica_{name}_mean" in results:
             values = (results[f"replica_{name}_{stat}"] for stat in ("min", "mean", "max"))
             low, mean, high = (format_metric(name, value) for value in values)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,7 @@ from hpctrain.models.loss import (
     to_original_units,
 )
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.trainer.variable_errors import list_validation_indices, read_observed_targets
 from hpctrain.transport.communicator import Communicator
 
 
@@ -36,6 +38,10 @@ class CustomMetrics:
         self._ctx = ctx
         self._function_name = ctx.config.evaluate.metrics
         self._batches: list[Any] = []
+        self._indices: Iterator[int] | None = None
+        """This rank's remaining validation samples, if the model predicts their change."""
+        if self._function_name and getattr(ctx.config.data, "predict_change", False):
+            self._indices = chain.from_iterable(list_validation_indices(ctx))
 
     def store_batch_outputs(self, inputs: BatchData, targets: BatchData) -> None:
         """Run the model on a validation batch, and store its outputs and the targets on the CPU.
@@ -50,6 +56,9 @@ class CustomMetrics:
             pair = map_tensors([outputs, _select_targets(targets)], _to_numpy_compatible)
             if self._ctx.spec.target_std:
                 pair = map_tensors(pair, lambda tensor: to_original_units(tensor, self._ctx.spec))
+            if self._indices:
+                last = read_observed_targets(self._ctx, list(islice(self._indices, len(inputs))))
+                pair = map_tensors(pair, lambda change: change + last.reshape(change.shape))
             self._batches.append(pair)
 
     def concat_batches(self) -> list[Any]:

@@ -12,12 +12,13 @@ from hpctrain.clock import IntervalTrigger
 from hpctrain.data.loading.eval_loader import iter_eval_batches
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.loading.sampler import eval_batch_indices
-from hpctrain.models.loss import count_loss_targets, regression_rmse, validation_loss
+from hpctrain.models.loss import OnErrors, count_loss_targets, regression_rmse, validation_loss
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.state import Counter
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.trainer.variable_errors import VariableErrors
 from hpctrain.transport.communicator import Communicator
 
 
@@ -30,6 +31,7 @@ class Evaluator:
         self._by_epochs = IntervalTrigger(config.every_epochs)
         self._by_steps = IntervalTrigger(config.every_steps)
         self.early_stopping = EarlyStopping(config)
+        self._variable_errors = VariableErrors.create(ctx)
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
 
@@ -59,9 +61,7 @@ class Evaluator:
         started_s = time.perf_counter()
         ctx.sync_rules.finish_pending()
         with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
-            custom_metrics = CustomMetrics(ctx)
-            results = compute_validation_metrics(ctx, ctx.comm, custom_metrics.store_batch_outputs)
-            custom = custom_metrics.gather_and_compute(ctx.comm)
+            results, by_variable, custom = self.measure()
             is_best = stopping.update_best_metric(results | custom, ctx.clock.step)
             if is_best and ctx.comm.rank == 0:
                 ctx.logger.save_best_model(cpu_state_dict(ctx))
@@ -74,6 +74,7 @@ class Evaluator:
             results |= ctx.eval_weights.metric_stats_over_replicas(
                 replica_results, ctx.sync_rules.leader_replica
             )
+        custom = by_variable | custom
         self.results = results | custom
         eval_s = time.perf_counter() - started_s
         ctx.logger.log_evaluation(
@@ -81,6 +82,15 @@ class Evaluator:
         )
         if warning := stopping.pop_direction_warning(is_last=is_last):
             ctx.logger.warn(ctx.clock, warning)
+
+    def measure(self) -> tuple[dict[str, float], dict[str, float], dict[str, float]]:
+        """Return the built-in metrics, the errors by variable, and custom metrics. Collective."""
+        ctx = self._ctx
+        custom = CustomMetrics(ctx)
+        errors = self._variable_errors
+        on_errors = errors.add if errors else None
+        results = compute_validation_metrics(ctx, ctx.comm, custom.store_batch_outputs, on_errors)
+        return results, errors.finish() if errors else {}, custom.gather_and_compute(ctx.comm)
 
     def schedule_state_dict(self) -> dict[str, Counter]:
         """Return the counters that decide when the next validation is due, for a checkpoint.
@@ -106,6 +116,7 @@ def compute_validation_metrics(
     ctx: TrainingContext,
     comm: Communicator,
     on_batch: Callable[[BatchData, BatchData], None] = lambda *_: None,
+    on_errors: OnErrors | None = None,
 ) -> dict[str, float]:
     """Return the validation loss and accuracy of the current parameters. Collective over `comm`.
 
@@ -118,7 +129,9 @@ def compute_validation_metrics(
     gaps: torch.Tensor | int = 0  # missing target values
     for inputs, targets in validation_batches(ctx, comm, ctx.config.evaluate.batch):
         with ctx.autocast():
-            losses = validation_loss(module, spec, inputs, targets, compiles=ctx.compiles_loss)
+            losses = validation_loss(
+                module, spec, inputs, targets, compiles=ctx.compiles_loss, on_errors=on_errors
+            )
         sums += torch.stack([values.sum() for values in losses]).double()
         count += count_loss_targets(module, spec, inputs, targets)
         if spec.has_gaps and isinstance(targets, torch.Tensor):

@@ -12,12 +12,18 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.replaced_example import replaced_example_warning
-from hpctrain.config.resume_check import find_run_config, is_run_complete, with_saved_defaults
+from hpctrain.config.resume_check import (
+    describe_kept_forecast,
+    find_run_config,
+    is_run_complete,
+    with_saved_defaults,
+)
 from hpctrain.config.run_config import Run
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.control.cpu_affinity import find_cpu_affinity
@@ -28,10 +34,11 @@ from hpctrain.control.device_setup import (
 )
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
+from hpctrain.data.config import ArrayFiles
 from hpctrain.data.node_staging import stage_data_to_local_disk
-from hpctrain.data.shared_memory import check_equal_sample_counts
+from hpctrain.data.shared_memory import check_equal_sample_counts, run_on_local_rank_zero
 from hpctrain.data.spec import DataSets
-from hpctrain.errors import ConfigError, warn_user
+from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.hugging_face import set_class_names
@@ -45,8 +52,9 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.params.module_state import saved_order
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
+from hpctrain.runs.data_description import DATA_FILE, read_data_description
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
-from hpctrain.runs.lock.open_run import open_and_lock_run_folder
+from hpctrain.runs.lock.open_run import find_enclosing_run_folder, open_and_lock_run_folder
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
 from hpctrain.trainer.run_start import log_run_start
@@ -147,10 +155,10 @@ def build_or_resume_trainer(
             if device.type == "cuda"
             else run.data
         )
-        data = load_data(run.model_copy(update={"data": data_config}), comm)
-        rng = RngState(run.seed, comm.rank)
         resumed = run_manager.resume_checkpoint
         checkpoint = resumed.path if resumed else options.checkpoint
+        data = load_data(run.model_copy(update={"data": data_config}), comm, checkpoint)
+        rng = RngState(run.seed, comm.rank)
         flat = build_model(run, data, device, rng, comm, checkpoint)
         ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
         trainer = Trainer(ctx)
@@ -236,7 +244,10 @@ def build_run_manager(
         if comm.rank == 0:
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
-            loaded = replace(loaded, run=with_saved_defaults(loaded.run, claimed_run.folder.path))
+            resumed = with_saved_defaults(loaded.run, claimed_run.folder.path)
+            if comm.rank == 0 and (kept := describe_kept_forecast(loaded.run, resumed)):
+                warn_user(kept)
+            loaded = replace(loaded, run=resumed)
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )
@@ -266,8 +277,10 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
     trainer.evaluator.early_stopping.restore_from_metrics_file(metrics, ctx.clock.step, ctx.comm)
 
 
-def load_data(run: Run, comm: Communicator) -> DataSets:
+def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> DataSets:
     """Load the datasets once per node, from its local disk if `data.stage` is set. Collective.
+
+    With a `checkpoint`, array files are put in the order on which its model was trained.
 
     Raises:
         ConfigError: A key of [data] does not fit the files.
@@ -278,10 +291,23 @@ def load_data(run: Run, comm: Communicator) -> DataSets:
         source = (
             run.data if isinstance(run.model, CustomModel) else run.data.with_input_target_pairs()
         )
+        if isinstance(source, ArrayFiles):
+            fields = run_on_local_rank_zero(comm, lambda: _read_trained_fields(checkpoint))
+            source = source.for_model(run.model.kind, fields)
         source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
         data: DataSets = source.with_inspected_files(comm).load(node, run.seed)
         check_equal_sample_counts(data, comm)
     return data
+
+
+def _read_trained_fields(checkpoint: Path | None) -> dict[str, Any]:
+    folder = find_enclosing_run_folder(checkpoint) if checkpoint else None
+    try:
+        description = read_data_description(folder) if folder else None
+    except DataError:  # a resume writes the file again, and must not wait for a person
+        warn_user(f"warning: {folder}: {DATA_FILE} is unreadable, so the data define the grid")
+        return {}
+    return description.fields if description else {}
 
 
 def build_model(

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.analysis.predict.array_inputs import iter_array_batches
+from hpctrain.analysis.predict.array_inputs import ArrayInputs
 from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
@@ -40,6 +40,10 @@ class InputBatch:
     """The positions of samples that get no prediction."""
     kept: dict[str, list[str]] = field(default_factory=dict)
     """The cells of the table's columns that are copied to the output."""
+    arrays: ArrayInputs | None = None
+    """The array files that the samples come from, whose layout the predictions get."""
+    last_targets: np.ndarray | None = None
+    """(B, *target_shape), the values to which a predicted change is added."""
 
 
 def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> Iterator[InputBatch]:
@@ -72,8 +76,11 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
 
 def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:
     first_row = 1
-    for values in iter_array_batches(model, source):
-        yield InputBatch([*range(first_row, first_row + len(values))], torch.from_numpy(values))
+    arrays = ArrayInputs(model, source)
+    for values, lacks_history, last_targets in arrays.iter_batches():
+        keys = [*range(first_row, first_row + len(values))]
+        unusable = set(np.flatnonzero(lacks_history).tolist())
+        yield InputBatch(keys, torch.from_numpy(values), unusable, {}, arrays, last_targets)
         first_row += len(values)
 
 

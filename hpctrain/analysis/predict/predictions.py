@@ -6,6 +6,7 @@ import csv
 import io
 import os
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Literal
 
@@ -13,7 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.analysis.predict.array_inputs import NO_CLASS
+from hpctrain.analysis.predict.array_outputs import ArrayOutputs
 from hpctrain.analysis.predict.inputs import InputBatch, read_inputs
+from hpctrain.analysis.predict.netcdf_output import write_netcdf
 from hpctrain.analysis.predict.trained_model import (
     TrainedModel,
     check_configured_run,
@@ -69,7 +73,7 @@ def predict(
     source = os.fspath(source)
     results = _predict_batches(model, source, read_inputs(model, source, keep))
     if isinstance(config.data, ItemSource):
-        return np.concatenate([values for _, values, _ in results])
+        return np.concatenate([values for _, values, _ in _in_input_layout(results)])
     return [row for result in results for row in _make_rows(model, result)]
 
 
@@ -85,7 +89,7 @@ def write_predictions(
     Args:
         model: The model, which is moved to a GPU if the run may use one and there is one.
         source: A table, an array or a folder of images.
-        out: A .csv file, or for an array also a .npy file.
+        out: A .csv file, or for an array also a .npy or .nc file.
         on_progress: Called after each batch with the number of samples so far.
         keep: The columns of a table that are copied to the output.
 
@@ -95,16 +99,17 @@ def write_predictions(
         WriteError: The file cannot be written.
     """
     batches = read_inputs(model, source, keep)
-    suffixes = [".csv", ".npy"] if isinstance(model.run.data, ItemSource) else [".csv"]
+    suffixes = [".csv", ".npy", ".nc"] if isinstance(model.run.data, ItemSource) else [".csv"]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
-    if out.resolve() == Path(source).expanduser().resolve():
-        raise UsageError(f"--out {out}: this is the input; name another file")
+    _check_not_an_input(out, [Path(source).expanduser()])
     count = 0
 
     def predict_all() -> Iterator[_Result]:
         nonlocal count
         for batch, values, probabilities in _predict_batches(model, source, batches):
+            if batch.arrays and not count:
+                _check_not_an_input(out, batch.arrays.list_files())
             yield batch, values, probabilities
             count += len(batch.keys)
             on_progress(count)
@@ -112,14 +117,33 @@ def write_predictions(
     write = _write_csv if out.suffix.lower() == ".csv" else _write_npy
     temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
-        with open(temporary, "wb") as file:
-            write(file, model, predict_all())
+        if out.suffix.lower() == ".nc":
+            temporary.touch()  # netCDF4 would report a missing folder as a denied permission
+            _write_nc(temporary, predict_all())
+        else:
+            with open(temporary, "wb") as file:
+                write(file, model, _in_input_layout(predict_all()))
         os.replace(temporary, out)
     except OSError as error:
         raise make_write_error(out, error) from None
     finally:
         temporary.unlink(missing_ok=True)
     return count
+
+
+def _check_not_an_input(out: Path, inputs: list[Path]) -> None:
+    if out.exists() and any(path.exists() and out.samefile(path) for path in inputs):
+        raise UsageError(f"--out {out}: this is the input; name another file")
+
+
+def _in_input_layout(results: Iterator[_Result]) -> Iterator[_Result]:
+    """Give the predictions for array files the order of those files' axes and coordinates."""
+    outputs = None
+    for batch, values, probabilities in results:
+        if batch.arrays:
+            outputs = outputs or ArrayOutputs(batch.arrays, values.shape[1:])
+            values = outputs.to_input_layout(values)
+        yield batch, values, probabilities
 
 
 def _predict_batches(
@@ -132,7 +156,10 @@ def _predict_batches(
     for batch in batches:
         if batch.keys:
             is_empty = False
-            yield batch, *_predict(model, batch, device)
+            values, probabilities = _predict(model, batch, device)
+            if batch.arrays and batch.unusable:
+                values[list(batch.unusable)] = NO_CLASS if values.dtype.kind == "i" else np.nan
+            yield batch, values, probabilities
     if is_empty:
         raise DataError(f"{source}: holds no samples of the kind that the run was trained on")
 
@@ -145,7 +172,7 @@ def _predict(
     parts = batch.inputs.split(model.run.evaluate.batch)
     outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
     if spec.task in ("regression", "own"):
-        return _restore_targets(model, outputs).numpy(), None
+        return _restore_targets(model, outputs, batch.last_targets).numpy(), None
     is_finite_B = outputs.reshape(len(outputs), -1).isfinite().all(1).tolist()
     for position, key in enumerate(batch.keys):
         if not is_finite_B[position] and position not in batch.unusable:
@@ -159,13 +186,17 @@ def _predict(
     return classes.numpy(), probabilities.numpy()
 
 
-def _restore_targets(model: TrainedModel, outputs: Tensor) -> Tensor:
+def _restore_targets(
+    model: TrainedModel, outputs: Tensor, last_targets: np.ndarray | None
+) -> Tensor:
     """Return a regression's outputs in the units of the stored targets, and their order of axes."""
     spec = model.data.spec
     if spec.target_std:
         if isinstance(model.run.data, NamedColumns):
             outputs = outputs.double().reshape(len(outputs), -1)
         outputs = to_original_units(outputs, spec)
+    if last_targets is not None:
+        outputs = outputs + torch.from_numpy(last_targets).reshape(outputs.shape)
     if "targets" in spec.channels_last:
         if outputs.ndim <= len(spec.target_shape):  # the model has merged axes, as an MLP does
             outputs = outputs.reshape(len(outputs), *spec.target_shape)
@@ -194,7 +225,7 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
     if values.ndim > 2 or values.dtype.kind == "c":
         raise UsageError(
             f"each prediction is {values.dtype} of shape {values.shape[1:]}, which does not fit a "
-            "row of a table; write a .npy file"
+            "row of a table; write a .npy file or a .nc file"
         )
     columns: list[list[Any]] = values.reshape(len(values), -1).T.tolist()
     key, *names = _name_columns(model, len(columns))
@@ -252,6 +283,12 @@ def _name_columns(model: TrainedModel, width: int) -> list[str]:
     if width == 1:
         return ["row", "prediction"]
     return ["row"] + [f"prediction_{n}" for n in range(width)]
+
+
+def _write_nc(path: Path, results: Iterator[_Result]) -> None:
+    batch, first, _ = next(results)
+    assert batch.arrays
+    write_netcdf(path, batch.arrays, chain([first], (values for _, values, _ in results)))
 
 
 def _write_npy(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:

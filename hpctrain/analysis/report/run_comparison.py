@@ -10,7 +10,12 @@ from itertools import groupby
 from math import isfinite, nan
 
 from hpctrain.analysis.report.config_diff import differing_config_keys, format_setting
-from hpctrain.analysis.report.run_history import RunHistory, best_metric_reached_by_all, last_finite
+from hpctrain.analysis.report.run_history import (
+    RunHistory,
+    best_metric_reached_by_all,
+    last_finite,
+    lower_is_better,
+)
 from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.text_escaping import escape_to_single_line
@@ -132,7 +137,7 @@ def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     ranked = ["-loss", "-rmse", "accuracy", *(h.best_checkpoint_metric for h in histories)]
     columns = {}
     for name in metrics:
-        smallest = f"-{name}" in ranked
+        smallest = f"-{name}" in ranked or (lower_is_better(name) and name not in ranked)
         is_direction_known = smallest or name in ranked
         head = f"best {name}" if is_direction_known else f"highest {name}"
         bests = (history.best_metric_value(name, smallest=smallest) for history in histories)

@@ -325,7 +325,7 @@ def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
 
 def lower_is_better(metric: str) -> bool:
     """Return True for metrics to minimize: loss, rmse, and names with a leading "-". Local."""
-    return metric.startswith("-") or metric in ("loss", "rmse")
+    return metric.startswith(("-", "rmse_", "persistence_rmse_")) or metric in ("loss", "rmse")
 
 
 def best_metric_reached_by_all(histories: Sequence[RunHistory], metric: str) -> float:

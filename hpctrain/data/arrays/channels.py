@@ -5,13 +5,14 @@ A gap is a missing value, which a file declares by an attribute such as `_FillVa
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 
 import numpy as np
 
-from hpctrain.data.arrays.inspection import Names, Variable, as_list
 from hpctrain.data.arrays.joined_array import JoinedArray, OpenFiles
 from hpctrain.data.arrays.stored_array import float_dtype
+from hpctrain.data.arrays.variable import Names, Variable, as_list
 from hpctrain.errors import DataError
 
 _MAX_CHANNELS = 4096
@@ -33,6 +34,10 @@ class Preprocessing:
     """If set, the array holds class labels, and gaps are replaced by this label."""
     keeps_integers: bool = False
     """Round the filled gaps, so that the values stay integers."""
+    levels_are_channels: bool = False
+    """Make channels of all axes of a list's arrays except the last two."""
+    change_over: int = 0
+    """If set, the values are the change since so many rows earlier."""
 
 
 class ChannelArray:
@@ -58,6 +63,8 @@ class ChannelArray:
             self._field_axes = max(axes) - 1  # the array with the most axes ends in its channels
         else:
             self._field_axes = min(axes)  # the array with the fewest axes is a plain field
+            if steps.levels_are_channels:
+                self._field_axes = min(self._field_axes, 2)
         try:
             # Stacking zero rows gives the shape and the type without reading anything.
             empty = self._stack([np.empty((0, *v.shape), v.dtype) for v in variables])
@@ -67,15 +74,61 @@ class ChannelArray:
         self.shape = empty.shape[1:]
         self.dtype = empty.dtype
         """The type of the values, regardless of gaps and preprocessing."""
+        self._has_channels = self._is_list or steps.channels_last or len(self.shape) not in (0, 2)
 
     @property
     def n_channels(self) -> int:
         """The length of a sample's first axis, or 1 for a plain field (H, W) or a number."""
-        has_channels = self._is_list or self.steps.channels_last or len(self.shape) not in (0, 2)
-        return self.shape[0] if has_channels and self.shape[0] <= _MAX_CHANNELS else 1
+        return self.shape[0] if self._has_channels and self.shape[0] <= _MAX_CHANNELS else 1
+
+    @property
+    def sizes(self) -> list[int]:
+        """The number of values that each array has in a sample, where they follow each other."""
+        return [math.prod(array.variable.shape) for array in self.arrays]
+
+    def name_channel(self, channel: int) -> str:
+        """Return a channel's array, with its index there if the array has several channels."""
+        owners = self._find_array_of_channels() if self._is_list else [0] * self.n_channels
+        owner = owners[channel]
+        name = self.arrays[owner].name
+        if owners.count(owner) == 1:
+            return name
+        return f"channel {channel - owners.index(owner)} of {name}"
+
+    def _find_array_of_channels(self) -> list[int]:
+        points = math.prod(self.shape[1:])
+        return [index for index, size in enumerate(self.sizes) for _ in range(size // points)]
+
+    def read_history(self, rows: np.ndarray, length: int) -> np.ndarray:
+        """Return the preprocessed inputs of the `length` rows that end with each of `rows`."""
+        if length == 1:
+            return self.read(rows)
+        rows_BT = rows[:, None] + np.arange(1 - length, 1)
+        return self.stack_history(self.read(rows_BT.ravel()).reshape(*rows_BT.shape, *self.shape))
+
+    def stack_history(self, values: np.ndarray) -> np.ndarray:
+        """Turn consecutive rows (B, T, *shape) into channels, with static inputs only once."""
+        n_samples, length = values.shape[:2]
+        if not self._has_channels:
+            return values if length > 1 else values[:, 0]
+        values = values.reshape(n_samples, length * self.shape[0], *self.shape[1:])
+        is_static = np.array([array.variable.is_static for array in self.arrays])
+        if not is_static.any():
+            return values
+        is_kept_TC = np.tile(~is_static[self._find_array_of_channels()], (length, 1))
+        is_kept_TC[-1] = True
+        return values.compress(is_kept_TC.ravel(), axis=1)
 
     def read_decoded(self, rows: np.ndarray) -> np.ndarray:
-        """Return ascending, distinct rows in their original units, with NaN for gaps."""
+        """Return ascending, distinct rows before filling and scaling, with NaN for gaps."""
+        values = self.read_observed(rows)
+        if self.steps.change_over:
+            values = values.astype(float_dtype(values.dtype), copy=False)
+            values -= self.read_observed(rows - self.steps.change_over)
+        return values
+
+    def read_observed(self, rows: np.ndarray) -> np.ndarray:
+        """Return the files' values of ascending, distinct rows, with NaN for gaps."""
         parts = [array.read(rows) for array in self.arrays]
         for array, part in zip(self.arrays, parts, strict=True):
             takes_nan_for_gap = self.declares_gaps or self.steps.fill
@@ -119,7 +172,9 @@ class ChannelArray:
                 part = np.moveaxis(part, -1, 1)
             if self._is_list:
                 part = part.astype(float_dtype(part.dtype), copy=False)
-                part = part if has_channels else part[:, None]
+                # All axes before the grid become channels. A plain field has none, and gets one.
+                cut = max(1, part.ndim - self._field_axes)
+                part = part.reshape(len(part), math.prod(part.shape[1:cut]), *part.shape[cut:])
             channels.append(part)
         stacked = channels[0] if len(channels) == 1 else np.concatenate(channels, axis=1)
         return np.ascontiguousarray(stacked)

@@ -15,34 +15,65 @@ from hpctrain.data.arrays.joined_array import OpenFiles
 from hpctrain.errors import DataError
 
 
+class Pairs:
+    """Numbers the input rows that have their `history` and their target in one stretch of time."""
+
+    def __init__(self, n_rows: int, interruptions: list[int], lead: int, history: int) -> None:
+        starts = np.array([0, *interruptions])
+        self.lengths = np.diff([*starts, n_rows])
+        """The number of rows in each stretch between two interruptions."""
+        self._first_rows = starts + history - 1
+        self._counts = np.maximum(self.lengths - lead - history + 1, 0)
+        self._first_pairs = np.cumsum([0, *self._counts])
+
+    def __len__(self) -> int:
+        return int(self._first_pairs[-1])
+
+    def find_rows(self, indices: Sequence[int] | np.ndarray) -> np.ndarray:
+        """Return the last input row of each pair."""
+        pairs = np.asarray(indices, np.int64)
+        stretch = np.searchsorted(self._first_pairs, pairs, side="right") - 1
+        rows: np.ndarray = pairs - self._first_pairs[stretch] + self._first_rows[stretch]
+        return rows
+
+    def count_before(self, row: int) -> int:
+        """Return the number of pairs whose input ends before a row."""
+        return int(np.clip(row - self._first_rows, 0, self._counts).sum())
+
+
 class OnDiskArrayDataset:
     """The pairs (inputs[row], targets[row + lead]), which are read on demand. Local.
 
-    No pair spans an interruption of the time coordinate.
+    An input consists of `history` rows. No pair spans an interruption of the time coordinate.
     """
 
     def __init__(
-        self, inputs: ChannelArray, targets: ChannelArray, lead: int, files: OpenFiles
+        self,
+        inputs: ChannelArray,
+        targets: ChannelArray,
+        lead: int,
+        files: OpenFiles,
+        history: int = 1,
     ) -> None:
         self.input_array = inputs
         self.target_array = targets
         self.lead = lead
+        self.history = history
         self.files = files
         arrays = inputs.arrays + targets.arrays
         self.interruptions = sorted({row for a in arrays for row in a.variable.interruptions})
-        # The first row and the first pair of each stretch between two interruptions.
-        self._first_rows = np.array([0, *self.interruptions])
-        lengths = np.diff([*self._first_rows, inputs.n_rows])
-        self._first_pairs = np.cumsum([0, *np.maximum(lengths - lead, 0)])
+        self.pairs = Pairs(inputs.n_rows, self.interruptions, lead, history)
+        self.pairs_without_history = Pairs(inputs.n_rows, self.interruptions, lead, 1)
         if not len(self):
+            with_history = f" with data.history = {history}" if history > 1 else ""
             raise DataError(
-                f"data.lead = {lead} leaves no pair, because {arrays[0].name} has at most "
-                f"{lengths.max():,} consecutive row(s). Lower it, or give the files a time "
-                "coordinate that continues from each to the next"
+                f"data.lead = {lead}{with_history} leaves no pair, because {arrays[0].name} has at "
+                f"most {self.pairs.lengths.max():,} consecutive row(s). Lower it, or give the "
+                "files a time coordinate that continues from each to the next"
             )
 
     def __len__(self) -> int:
-        return int(self._first_pairs[-1])
+        return len(self.pairs)
 
     def __getitem__(self, index: int) -> tuple[np.ndarray, np.ndarray]:
         index = range(len(self))[index]  # resolves a negative index, or raises IndexError
@@ -58,17 +89,13 @@ class OnDiskArrayDataset:
         return _Targets(self)
 
     def find_input_rows(self, indices: Sequence[int] | np.ndarray) -> np.ndarray:
-        """Return the row of each pair's input."""
-        rows = np.asarray(indices, np.int64)
-        if self.interruptions:
-            stretch = np.searchsorted(self._first_pairs, rows, side="right") - 1
-            rows = rows - self._first_pairs[stretch] + self._first_rows[stretch]
-        return rows
+        """Return the last row of each pair's input."""
+        return self.pairs.find_rows(indices)
 
     def read_batch(self, rows: Sequence[int]) -> tuple[Tensor, Tensor]:
         """Read the pairs with the given indices as (inputs, targets)."""
         input_rows = self.find_input_rows(rows)
-        inputs = self.input_array.read(input_rows)
+        inputs = self.input_array.read_history(input_rows, self.history)
         targets = self.target_array.read(input_rows + self.lead)
         return torch.from_numpy(inputs), torch.from_numpy(targets)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib
+import os
 import posixpath
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -41,6 +42,7 @@ class ArrayFile(ABC):
         self.path = path
         self._content = content
         self._arrays: dict[str, StoredArray] = {}
+        self._coordinates: dict[object, np.ndarray | None] = {}
 
     def get_array(self, name: str, *, decode: bool = True) -> StoredArray:
         """Return an array that stays open with the file; `decode=False` omits its attributes.
@@ -52,7 +54,25 @@ class ArrayFile(ABC):
             label = f"{self.path}:{name}".removesuffix(":")
             with explain_read_errors(label):
                 self._arrays[name] = self._open_array(name, label)
-        return self._arrays[name] if decode else replace(self._arrays[name], attributes={})
+        array = self._arrays[name]
+        return array if decode else replace(array, attributes={}, is_netcdf=False)
+
+    def read_coordinate(self, name: str, shape: tuple[int, ...]) -> np.ndarray | None:
+        """Return the numbers or labels of an array, if it exists and has this shape."""
+        if (name, shape) not in self._coordinates:
+            self._coordinates[name, shape] = self._read_coordinate(name, shape)
+        return self._coordinates[name, shape]
+
+    def _read_coordinate(self, name: str, shape: tuple[int, ...]) -> np.ndarray | None:
+        if not self.has_array(name):
+            return None
+        array = self.get_array(name)
+        if array.shape != shape or array.stored_dtype.kind not in "iufOSTU":
+            return None
+        if array.stored_dtype.kind not in "iuf":
+            labels = np.ravel(array.read_stored(...)).tolist()
+            return np.array([os.fsdecode(x) if isinstance(x, bytes) else str(x) for x in labels])
+        return array.read(np.zeros(1, int), axis=None).reshape(shape)
 
     @abstractmethod
     def _open_array(self, name: str, label: str) -> StoredArray: ...
@@ -89,7 +109,9 @@ class _NumpyFile(ArrayFile):
         def read(rows: Any) -> np.ndarray:
             check_memmap_not_truncated(array)
             # A slice gives a view, which must be copied. Indices give a copy already.
-            return np.array(array[rows]) if isinstance(rows, slice) else np.asarray(array[rows])
+            return (
+                np.asarray(array[rows]) if isinstance(rows, np.ndarray) else np.array(array[rows])
+            )
 
         return StoredArray(label, array.shape, array.dtype, read)
 
@@ -97,38 +119,73 @@ class _NumpyFile(ArrayFile):
 class _Hdf5File(ArrayFile):
     """An HDF5 or NetCDF-4 file, read with h5py. Only packed (scaled) values need xarray."""
 
+    def __init__(self, path: Path, content: Any) -> None:
+        super().__init__(path, content)
+        self._datasets: dict[str, Any] = {}
+
+    def _find(self, name: str) -> Any:
+        if name not in self._datasets:
+            self._datasets[name] = hdf5.find_dataset(self._content, name)
+        return self._datasets[name]
+
+    def has_array(self, name: str) -> bool:
+        return self._find(name) is not None
+
     def _open_array(self, name: str, label: str) -> StoredArray:
-        dataset = self._content[name]
-        hdf5.load_filters(dataset, label)
+        dataset = self._find(name) if self.has_array(name) else self._content[name]  # which raises
+        chunks = dataset.chunks
+        if chunks:
+            hdf5.load_filters(dataset, label)
         # A virtual dataset's source files may need compression plugins. Only rank 0 inspects those
         # files, so every rank loads the plugins in advance.
         if dataset.is_virtual:
             with suppress(ImportError):
                 importlib.import_module("hdf5plugin")
-        rows_per_chunk = dataset.chunks[0] if dataset.chunks else 1
         read = dataset.__getitem__
-        if dataset.chunks or dataset.is_virtual:
-            read = partial(hdf5.read_by_chunk, dataset, rows_per_chunk)
-        return StoredArray(label, dataset.shape, dataset.dtype, read, dataset.attrs, rows_per_chunk)
+        if chunks or dataset.is_virtual:
+            read = partial(hdf5.read_by_chunk, dataset, chunks[0] if chunks else 1)
+        attributes = hdf5.Attributes(dataset)
+        is_netcdf = "DIMENSION_LIST" in attributes
+        return StoredArray(label, dataset.shape, dataset.dtype, read, attributes, chunks, is_netcdf)
+
+    def _read_coordinate(self, name: str, shape: tuple[int, ...]) -> np.ndarray | None:
+        dataset = self._find(name)
+        if dataset is None or dataset.shape != shape:
+            return None
+        values = hdf5.read_plain_numbers(dataset)
+        if values is None:
+            return super()._read_coordinate(name, shape)
+        # NetCDF-4 stores a dimension without a coordinate as an array of zeros, and marks that
+        # array with this text in its NAME attribute.
+        if not values.any() and "not a netCDF variable" in str(dataset.attrs.get("NAME")):
+            return None
+        return values
 
     def list_dimensions(self, name: str) -> list[str]:
-        axes = self._content[name].dims
         try:
-            # An axis is named after its first dimension scale, or else by its label.
-            return [(axis[0].name or "") if len(axis) else axis.label for axis in axes]
-        except (RuntimeError, OSError):
+            return hdf5.name_axes(self._find(name), self.get_array(name).attributes)
+        except (RuntimeError, OSError, ValueError, IndexError):
             # A dataset copied from another file may refer to dimension scales that were not copied.
             return []
 
     def check_complete(self, name: str) -> None:
-        hdf5.check_virtual_sources(self._content[name], f"{self.path}:{name}")
+        hdf5.check_virtual_sources(self._find(name), f"{self.path}:{name}")
+
+    def close(self) -> None:
+        self._datasets.clear()
+        super().close()
 
 
 class _Netcdf3File(ArrayFile):
     def _open_array(self, name: str, label: str) -> StoredArray:
         array = self._content.variables[name]
         return StoredArray(
-            label, array.shape, array.dtype, lambda rows: np.array(array[rows]), array.attrs
+            label,
+            array.shape,
+            array.dtype,
+            lambda rows: np.array(array[rows]),
+            array.attrs,
+            is_netcdf=True,
         )
 
     def has_array(self, name: str) -> bool:
@@ -156,9 +213,8 @@ class _ZarrStore(ArrayFile):
             backend = import_reader("xarray", label).backends.ZarrStore
             group = backend.open_group(str(place.parent), consolidated=False)
             attributes = group.open_store_variable(place.name).attrs
-        read = array.get_orthogonal_selection
-        rows_per_chunk = array.chunks[0] if array.shape else 1
-        return StoredArray(label, array.shape, array.dtype, read, attributes, rows_per_chunk)
+        read = array.get_orthogonal_selection if array.shape else array.__getitem__
+        return StoredArray(label, array.shape, array.dtype, read, attributes, array.chunks)
 
     def _find(self, name: str) -> Any:
         return self._content[posixpath.normpath(name)] if name else self._content

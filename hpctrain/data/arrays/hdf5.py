@@ -5,7 +5,9 @@ from __future__ import annotations
 import importlib
 import os
 import resource
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,15 +22,100 @@ _OTHER_OPEN_FILES = 128
 
 def open_hdf5(path: Path) -> Any:
     """Open an HDF5 file for reading, without the lock that some file systems refuse. Local."""
-    return import_reader("h5py", path).File(path, "r", locking=False)
+    h5py = import_reader("h5py", path)
+    return h5py.File(h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDONLY, _access_without_lock()))
 
 
-def read_by_chunk(dataset: Any, rows_per_chunk: int, rows: slice | np.ndarray) -> Any:
+@cache
+def _access_without_lock() -> Any:
+    import h5py
+
+    properties = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
+    properties.set_file_locking(False, ignore_when_disabled=False)
+    return properties
+
+
+def find_dataset(file: Any, name: str) -> Any:
+    """Return a dataset of an open file, or None if there is none of this name.
+
+    This and the following use h5py's low-level interface, which takes a fraction of the time. That
+    matters because rank 0 reads several arrays in each of thousands of files.
+    """
+    import h5py
+
+    try:
+        found = h5py.h5o.open(file.id, os.fsencode(name)) if name else None
+    except KeyError:
+        return None
+    return h5py.Dataset(found, readonly=True) if isinstance(found, h5py.h5d.DatasetID) else None
+
+
+class Attributes(Mapping[str, Any]):
+    """A dataset's attributes, which are listed once and read on demand."""
+
+    def __init__(self, dataset: Any) -> None:
+        import h5py
+
+        self._dataset = dataset
+        self._names: list[bytes] = []
+        h5py.h5a.iterate(dataset.id, self._names.append)
+
+    def __contains__(self, key: object) -> bool:
+        return str(key).encode() in self._names
+
+    def __getitem__(self, key: str) -> Any:
+        import h5py
+
+        attribute = h5py.h5a.open(self._dataset.id, key.encode())
+        stored_type = attribute.get_type()
+        is_text = stored_type.get_class() == h5py.h5t.STRING and not stored_type.is_variable_str()
+        if not is_text or attribute.shape != ():
+            return self._dataset.attrs[key]
+        text = np.empty((), f"S{stored_type.get_size()}")
+        attribute.read(text, mtype=stored_type)
+        return text.item().partition(b"\0")[0].rstrip()
+
+    def __iter__(self) -> Iterator[str]:
+        return map(os.fsdecode, self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
+def name_axes(dataset: Any, attributes: Mapping[str, Any]) -> list[str]:
+    """Return the path of each axis's first dimension scale, or else its label."""
+    import h5py
+
+    names = [""] * dataset.ndim
+    if "DIMENSION_LIST" in attributes:
+        for axis, scales in enumerate(attributes["DIMENSION_LIST"]):
+            if len(scales):
+                names[axis] = os.fsdecode(h5py.h5r.get_name(scales[0], dataset.id) or "")
+    if "DIMENSION_LABELS" in attributes:
+        names = [name or axis.label for name, axis in zip(names, dataset.dims, strict=True)]
+    return names
+
+
+def read_plain_numbers(dataset: Any) -> np.ndarray | None:
+    """Read a whole dataset as float64, or return None if it is packed or holds no numbers."""
+    import h5py
+
+    if any(h5py.h5a.exists(dataset.id, key) for key in (b"scale_factor", b"add_offset")):
+        return None
+    values = np.zeros(dataset.shape)
+    try:
+        dataset.id.read(h5py.h5s.ALL, h5py.h5s.ALL, values, h5py.h5t.NATIVE_DOUBLE)
+    except (OSError, TypeError):  # text, or a compression whose plugin is not loaded yet
+        return None
+    return values
+
+
+def read_by_chunk(dataset: Any, rows_per_chunk: int, rows: Any) -> Any:
     """Read ascending rows with one call for each chunk that they touch. Local.
 
     For a list of rows, HDF5 visits every chunk between the first row and the last.
     """
-    if isinstance(rows, slice):
+    if not isinstance(rows, np.ndarray):
         return dataset[rows]
     values = np.empty((len(rows), *dataset.shape[1:]), dataset.dtype)
     # The positions in `rows` at which a new chunk begins.

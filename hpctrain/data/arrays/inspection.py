@@ -1,64 +1,55 @@
-"""Lists and checks each array's files on one rank, so that other ranks can open them on demand."""
+"""Inspects all files on one rank, and decides how each becomes rows of a variable.
+
+`check`, training and `predict` all come here, so the same physical data give the same samples.
+"""
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
-from itertools import accumulate
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from hpctrain.data.arrays.formats import ArrayFile, explain_read_errors, open_array_file
-from hpctrain.data.arrays.time_axis import TimeSpan, find_interruptions, read_time_span
-from hpctrain.data.file_io import DataSearchPath
-from hpctrain.data.file_patterns import base_folder, list_matches
-from hpctrain.errors import DataError
+from hpctrain.data.arrays import common_rows
+from hpctrain.data.arrays.common_grid import CommonGrid, VariableFiles
+from hpctrain.data.arrays.common_rows import Series
+from hpctrain.data.arrays.fields import Fields
+from hpctrain.data.arrays.headers import Header, read_headers
+from hpctrain.data.arrays.layout import Layout
+from hpctrain.data.arrays.row_axis import RowAxis, find_main_input
+from hpctrain.data.arrays.time_axis import TimeStep, is_one_step
+from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_lengths
+from hpctrain.errors import BackendError, DataError
 
-Names = str | list[str]
-"""The value of a key such as `data.inputs`: FILE:NAME, or a list of these."""
-DEFAULT_GAP_LABEL = -100
-"""The label for a gap (a missing value) if the files have no common fill value.
+if TYPE_CHECKING:
+    from hpctrain.data.config import ArrayFiles
 
-The value is torch's default `ignore_index`.
-"""
+NOT_ALIGNED = "This run has data.align = false, so it uses the data as they are stored"
 
 
 @dataclass
-class Variable:
-    """An array that is joined from the files of a pattern."""
+class Inspection:
+    """The arrays of each key of [data], and what they mean."""
 
-    files: list[str] = field(default_factory=list)
-    """The files that have rows, relative to the pattern's base folder."""
-    rows: list[int] = field(default_factory=list)
-    """The number of rows in each file."""
-    shape: tuple[int, ...] = ()
-    """The shape of one row."""
-    dtype: str = "bool"
-    """A dtype that holds the unpacked values of all files, promoted as each file is added."""
-    declares_gaps: bool = False
-    integer_fill_value: int | None = None
-    rows_per_chunk: int = 1
-    interruptions: list[int] = field(default_factory=list)
-    """The first rows of the files at which the time coordinate does not continue."""
+    series: dict[str, list[Series]]
+    main: Series
+    """The input that defines the rows."""
+    fields: Fields
+    warnings: dict[str, str]
+    """Messages by their subject."""
 
     @property
-    def row_bytes(self) -> int:
-        """The size of one unpacked row."""
-        return math.prod(self.shape) * np.dtype(self.dtype).itemsize
-
-
-def as_list(names: Names) -> list[str]:
-    """Return the arrays that a key names."""
-    return [names] if isinstance(names, str) else names
+    def variables(self) -> dict[str, list[Variable]]:
+        """What a rank needs to read each key's arrays."""
+        return {key: [one.variable for one in side] for key, side in self.series.items()}
 
 
 def inspect_variables(
-    root: str, names: Mapping[str, Names], *, decode: bool, needs_time: bool
-) -> dict[str, list[Variable]]:
-    """Describe the arrays that each key of [data] names. Each file is opened once. Local.
+    config: ArrayFiles, names: Mapping[str, Names], *, predicts: bool = False
+) -> Inspection:
+    """Describe the arrays that `names` gives for keys such as "inputs". Local.
 
     Raises:
         DataError: A file or array is missing, holds no numbers, or does not fit the others.
@@ -68,110 +59,214 @@ def inspect_variables(
     for key, given in names.items():
         for name in as_list(given):
             keys.setdefault(name, key)
-    names_by_pattern = defaultdict(list)
-    for name in keys:
-        names_by_pattern[name.partition(":")[0]].append(name)
-    variables = {name: Variable() for name in keys}
-    spans: dict[str, list[TimeSpan | None]] = defaultdict(list)
-    axis_orders: dict[str, dict[tuple[str, ...], str]] = defaultdict(dict)
-    for pattern, in_pattern in names_by_pattern.items():
-        key = keys[in_pattern[0]]
-        search_path = DataSearchPath.resolve(root)
-        path = search_path.find_file(f"the array of data.{key}", [pattern], key=key)
-        folder = base_folder(path)
-        for match in list_matches(path):
-            file = open_array_file(folder / match)
-            with closing(file), explain_read_errors(str(file.path)):
-                for name in in_pattern:
-                    member = name.partition(":")[2]
-                    _check_array(file, member, keys[name])
-                    if not file.get_array(member).shape[0]:
-                        continue
-                    _add_file(variables[name], match, file, member, decode=decode)
-                    side = keys[name].removeprefix("test_")  # "inputs" or "targets"
-                    _check_axis_order(file, member, axis_orders[side])
-                    if needs_time:
-                        spans[name].append(read_time_span(file, member))
-    for name, variable in variables.items():
-        if not variable.files:
-            raise DataError(f"{name} is empty; it must hold a row for each sample")
-        starts = list(accumulate(variable.rows, initial=0))
-        variable.interruptions = [starts[index] for index in find_interruptions(spans[name])]
-    return {key: [variables[name] for name in as_list(names[key])] for key in names}
+    # Arrays of the same files have the same times, so only separate files must be compared.
+    files = {(key.startswith("test_"), name.partition(":")[0]) for name, key in keys.items()}
+    has_separate_files = len(files) > len({is_test for is_test, _ in files})
+    needs_time = config.lead > 0 or predicts or has_separate_files
+    headers = read_headers(config.root, keys, decode=config.decode, needs_time=needs_time)
+    if config.align:
+        return _Aligner(config, names, headers, predicts=predicts).align()
+    stored = _take_as_stored(config, names, headers, predicts=predicts)
+    try:
+        aligned = _Aligner(config, names, headers, predicts=predicts).align()
+    except (DataError, BackendError) as error:
+        stored.warnings["refusal"] = f"{error}. {NOT_ALIGNED}"
+    else:
+        _warn_of_differences(stored, aligned)
+    return stored
 
 
-def _check_array(file: ArrayFile, member: str, key: str) -> None:
-    if not file.has_array(member):
-        pattern = file.path.name.replace(":", "?")  # the first colon ends a file's name
-        raise DataError(
-            f'{file.path}: no array "{member}"; write data.{key} = "{pattern}:NAME" with '
-            f"one of {', '.join(file.list_names()[:20])}"
+class _Aligner:
+    """Fits the training files to each other, and all other files to the training files."""
+
+    def __init__(
+        self,
+        config: ArrayFiles,
+        names: Mapping[str, Names],
+        headers: Mapping[str, list[Header]],
+        *,
+        predicts: bool,
+    ) -> None:
+        self._names = names
+        self._headers = headers
+        self._predicts = predicts
+        self._series: dict[str, list[Series]] = {}
+        self._warnings: dict[str, str] = {}
+        self._grid = CommonGrid(
+            bool(config.channels_last), config.levels_are_channels, self._warnings
         )
-    file.check_complete(member)
-    array = file.get_array(member)
-    dtype = array.stored_dtype
-    if dtype.kind not in "biufc":  # bool, int, unsigned, float, complex
-        raise DataError(f"{array.name} is an array of {dtype}; it must hold numbers")
-    if not array.shape:
-        raise DataError(f"{array.name} is a single number; it must hold a row for each sample")
-    if dtype.char in "gG":  # longdouble
-        raise DataError(
-            f"{array.name} is an array of {dtype}, which torch does not know; save it as "
-            'float64: array.astype("float64")'
-        )
+        self._fields = _read_trained_fields(config)
+        inputs = [headers[name] for name in as_list(names["inputs"])]
+        if self._fields:
+            self._main = [variable.is_static for variable in self._fields.inputs].index(False)
+            grid = self._fields.inputs[self._main].axes
+            self._row_axis = RowAxis(self._fields.row_role, grid, config.lead > 0)
+        else:
+            self._main = find_main_input(inputs)
+            self._row_axis = RowAxis.of(inputs[self._main][0], is_forecast=config.lead > 0)
+            if doubt := self._row_axis.describe_doubt(inputs[self._main][0]):
+                self._warnings["samples"] = doubt
 
+    def align(self) -> Inspection:
+        self._fields = self._align_split("")
+        if "test_inputs" in self._names:
+            self._align_split("test_")
+        main = self._series["inputs"][self._main]
+        return Inspection(self._series, main, self._fields, self._warnings)
 
-def _check_axis_order(file: ArrayFile, member: str, seen: dict[tuple[str, ...], str]) -> None:
-    """Raise DataError if an earlier array has the same named axes in another order.
+    def _align_split(self, prefix: str) -> Fields:
+        """Align the inputs and targets of the training set, or with "test_" the validation set."""
+        trained = self._fields
+        fields = trained or Fields([], [], self._row_axis.role)
+        for side, described in (("inputs", fields.inputs), ("targets", fields.targets)):
+            key = prefix + side
+            names = self._names.get(key, [])
+            files = [self._find_row_axes(key, index) for index in range(len(as_list(names)))]
+            if not trained:
+                described += self._grid.choose_fields(files, is_list=isinstance(names, list))
+            self._series[key] = []
+            for name, own, wanted in zip(as_list(names), files, described, strict=False):
+                source = "the training set" if trained else own.headers[0].name
+                self._series[key].append(Series(name, own, self._grid.fit(own, wanted, source)))
+        inputs = self._series[prefix + "inputs"]
+        targets = self._series[prefix + "targets"]
+        main = inputs[self._main]
+        for index, series in enumerate(inputs):
+            if series is not main:
+                described_input = fields.inputs[index]
+                was_static = described_input.is_static if trained else None
+                common_rows.repeat_static_input(series, main, was_static=was_static)
+                fields.inputs[index] = replace(described_input, is_static=series.variable.is_static)
+        self._order_rows([main, *(series for series in inputs + targets if series is not main)])
+        if not trained:
+            fields.time_step = _measure_time_step(main, targets)
+        elif self._row_axis.is_forecast:
+            self._compare_time_steps(main, trained.time_step)
+        return fields
 
-    `seen` maps the axis names of earlier arrays to an array's name. This array is added to it.
-    """
-    array = file.get_array(member)
-    if len(set(array.shape)) == len(array.shape):
-        return  # all axes differ in length, so another order would show in the shape
-    axes = tuple(file.list_dimensions(member))
-    for other_axes, other in seen.items():
-        if axes != other_axes and sorted(axes) == sorted(other_axes):
-            raise DataError(
-                f"{array.name} has the axes {axes}, but {other} has {other_axes}. Transpose one "
-                "of them"
+    def _find_row_axes(self, key: str, index: int) -> VariableFiles:
+        names = as_list(self._names[key])
+        headers = self._headers[names[index]]
+        may_be_static = key.endswith("inputs") and index != self._main
+        if may_be_static:
+            if self._fields:
+                trained = self._fields.inputs[index]
+                lacks_rows = trained.is_static and len(headers[0].axes) == len(trained.axes)
+            else:
+                lacks_rows = _is_plain_static_field(headers, self._headers[names[self._main]])
+            if lacks_rows:
+                return VariableFiles(headers, [None] * len(headers))
+        found = [self._row_axis.find(header, may_be_static=may_be_static) for header in headers]
+        return VariableFiles(headers, found)
+
+    def _order_rows(self, split: list[Series]) -> None:
+        """Give all variables the rows of the first."""
+        check_equal_lengths([series.name for series in split], [s.variable for s in split])
+        if self._row_axis.is_forecast:
+            common_rows.order_forecast(split, predicts=self._predicts)
+        try:
+            if not self._row_axis.is_forecast:
+                common_rows.follow_main_input(split)
+            for series in split[1:]:
+                if text := common_rows.describe_other_times(series, split[0]):
+                    self._warnings.setdefault("times", text)
+        except BackendError as error:  # h5py alone is enough to train on these files
+            self._warnings["times"] = f"the times of the arrays were not compared: {error}"
+        if not self._predicts:
+            _add_timeline_warnings(self._warnings, split)
+
+    def _compare_time_steps(self, main: Series, trained: TimeStep | None) -> None:
+        own = _measure_time_step(main, [])
+        if not own or not trained or not trained.is_regular or not main.timeline:
+            return
+        expected = trained.length_in(own.units)
+        if np.isfinite(expected) and not is_one_step(own.length, expected):
+            times = main.timeline.times
+            self._warnings["step"] = (
+                f"{main.name} has time steps of {times.format_duration(own.length)}, but the "
+                f"training set has {times.format_duration(expected)}, which the model forecasts"
             )
-    seen.setdefault(axes, array.name)
 
 
-def _add_file(
-    variable: Variable, match: str, file: ArrayFile, member: str, *, decode: bool
-) -> None:
-    array = file.get_array(member, decode=decode)
-    if variable.files and array.shape[1:] != variable.shape:
-        raise DataError(
-            f"{array.name} has rows of shape {array.shape[1:]}, but {variable.files[0]} has "
-            f"{variable.shape}. Files are joined along their first axis, so the others must agree"
-        )
-    variable.files.append(match)
-    variable.rows.append(array.shape[0])
-    variable.shape = array.shape[1:]
-    dtype = array.dtype
-    variable.dtype = np.promote_types(variable.dtype, dtype).name
-    rows_per_chunk = min(array.rows_per_chunk, array.shape[0])
-    variable.rows_per_chunk = max(variable.rows_per_chunk, rows_per_chunk)
-    if array.fill_values and dtype.kind in "iu":
-        fill_value = int(array.fill_values[0].astype(dtype).astype(np.int64))
-        # If the files' fill values differ, one of them may be a real class in another file. Then
-        # use `DEFAULT_GAP_LABEL`, which is never a class.
-        agrees = len(variable.files) == 1 or fill_value == variable.integer_fill_value
-        variable.integer_fill_value = fill_value if agrees else DEFAULT_GAP_LABEL
-    elif variable.integer_fill_value is not None:
-        variable.integer_fill_value = DEFAULT_GAP_LABEL
-    variable.declares_gaps |= bool(array.fill_values)
+def _read_trained_fields(config: ArrayFiles) -> Fields | None:
+    """Return the description that the run has stored, unless it is of other variables."""
+    if not config.trained_fields:
+        return None
+    fields = Fields.from_json(config.trained_fields)
+    counts = (len(as_list(config.inputs)), len(as_list(config.targets)))
+    return fields if counts == (len(fields.inputs), len(fields.targets)) else None
 
 
-def check_equal_lengths(names: Sequence[str], variables: Sequence[Variable]) -> None:
-    """Raise DataError unless the arrays have equally many rows. Local."""
-    n_rows = sum(variables[0].rows)
-    for name, variable in zip(names, variables, strict=True):
-        if sum(variable.rows) != n_rows:
-            raise DataError(
-                f"{names[0]} has {n_rows:,} rows and {name} {sum(variable.rows):,}: both must "
-                "have one row for each sample"
-            )
+def _is_plain_static_field(headers: list[Header], main: list[Header]) -> bool:
+    """Return True if an array has the shape of the main input's grid, and axes have no names."""
+    if any(headers[0].roles) and any(main[0].roles):
+        return False
+    shape = [axis.length for axis in headers[0].axes]
+    grid = [axis.length for axis in main[0].axes[1:]]
+    n_rows, n_main_rows = (sum(h.axes[0].length for h in files) for files in (headers, main))
+    return shape == grid[-len(shape) :] and n_rows != n_main_rows
+
+
+def _measure_time_step(main: Series, targets: list[Series]) -> TimeStep | None:
+    if not main.timeline or not all(main.list_times()):
+        return None
+    step = main.timeline.measure_step()
+    if step and targets and targets[0].timeline:
+        with suppress(BackendError):  # `_order_rows` has warned
+            shifts = targets[0].timeline.times.convert(step.units) - main.timeline.times.values
+            shift = round(float(np.nan_to_num(np.median(shifts))) / step.length, 9)
+            return replace(step, target_shift=shift)
+    return step
+
+
+def _add_timeline_warnings(warnings: dict[str, str], split: list[Series]) -> None:
+    for series in split:
+        for subject, text in series.timeline.warnings.items() if series.timeline else ():
+            warnings.setdefault(subject, f"{series.name}: {text}")
+
+
+def _take_as_stored(
+    config: ArrayFiles,
+    names: Mapping[str, Names],
+    headers: Mapping[str, list[Header]],
+    *,
+    predicts: bool,
+) -> Inspection:
+    """Join the files along their first axes, and match everything by position."""
+
+    def join(name: str) -> Series:
+        series = Series(name, VariableFiles(headers[name], [0] * len(headers[name])), Variable())
+        for header in headers[name]:
+            series.variable.add_file(header, Layout())
+        if config.lead or predicts:
+            series.timeline = series.keep_order()
+            series.variable.interruptions = series.timeline.interruptions
+        return series
+
+    found = {key: [join(name) for name in as_list(given)] for key, given in names.items()}
+    main = found["inputs"][0]
+    inputs, targets = (
+        [series.files.describe(series.files.first_axes) for series in found.get(key, [])]
+        for key in ("inputs", "targets")
+    )
+    fields = Fields(inputs, targets, main.files.headers[0].roles[0], _measure_time_step(main, []))
+    inspection = Inspection(found, main, _read_trained_fields(config) or fields, {})
+    if not predicts:
+        _add_timeline_warnings(inspection.warnings, [s for side in found.values() for s in side])
+    return inspection
+
+
+def _warn_of_differences(stored: Inspection, aligned: Inspection) -> None:
+    """Warn of what `data.align = true` would have put right, or would have warned of."""
+    for subject, text in aligned.warnings.items():
+        if subject not in ("interruptions", "members"):
+            stored.warnings.setdefault(subject, text)
+    for key, side in stored.series.items():
+        for series, other in zip(side, aligned.variables[key], strict=True):
+            fault = ""
+            if other.segments or other.layouts != [Layout()]:
+                fault = "has axes, coordinates or times that are out of order"
+            elif set(other.interruptions) - set(series.variable.interruptions):
+                fault = "has holes in time inside a file"
+            if fault:
+                stored.warnings.setdefault("order", f"{series.name} {fault}. {NOT_ALIGNED}")

@@ -9,8 +9,8 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.data.arrays.formats import ArrayFile, open_array_file
-from hpctrain.data.arrays.inspection import Variable
 from hpctrain.data.arrays.stored_array import StoredArray, float_dtype
+from hpctrain.data.arrays.variable import Variable
 from hpctrain.data.file_io import DataSearchPath
 from hpctrain.errors import DataError
 
@@ -51,7 +51,7 @@ class OpenFiles:
 
 
 class JoinedArray:
-    """The array FILE:NAME, joined along the first axis over the files of its pattern. Local."""
+    """The array FILE:NAME, joined over the files of its pattern and put in order. Local."""
 
     def __init__(self, name: str, variable: Variable, files: OpenFiles) -> None:
         self.name = name
@@ -60,6 +60,7 @@ class JoinedArray:
         self._pattern, _, self._member = name.partition(":")
         self._folder = files.search_path.find_base_folder(self._pattern, variable.files[0])
         self._starts = np.cumsum([0, *variable.rows])
+        self._segments = np.array(variable.segments).T
         self._dtype = np.dtype(variable.dtype)
         if variable.declares_gaps:
             self._dtype = float_dtype(self._dtype)
@@ -68,24 +69,44 @@ class JoinedArray:
 
     def read(self, rows: np.ndarray) -> np.ndarray:
         """Return the values of ascending, distinct rows, with NaN for missing values."""
+        if not self.variable.segments:
+            return self._read_stored(rows)
+        firsts, stored_firsts = self._segments
+        segment = np.searchsorted(firsts, rows, side="right") - 1
+        stored_rows = rows - firsts[segment] + stored_firsts[segment]
+        ascending, inverse = np.unique(stored_rows, return_inverse=True)
+        return self._read_stored(ascending).take(inverse, axis=0)
+
+    def _read_stored(self, rows: np.ndarray) -> np.ndarray:
         if len(self.variable.files) == 1:
-            return self._open(0).read(rows).astype(self._dtype, copy=False)
+            return self._read_file(0, rows).astype(self._dtype, copy=False)
         values = np.empty((len(rows), *self.variable.shape), self._dtype)
         file_of_row = np.searchsorted(self._starts, rows, side="right") - 1
         # The rows ascend, so those of each file are consecutive, and are read in one call.
         indices, firsts = np.unique(file_of_row, return_index=True)
         for index, start, stop in zip(indices, firsts, [*firsts[1:], len(rows)], strict=True):
-            values[start:stop] = self._open(index).read(rows[start:stop] - self._starts[index])
+            values[start:stop] = self._read_file(index, rows[start:stop] - self._starts[index])
         return values
 
-    def find_file(self, row: int) -> str:
-        """Return the name of the file that holds a row."""
-        return self.variable.files[int(np.searchsorted(self._starts, row, side="right")) - 1]
+    def _read_file(self, index: int, rows: np.ndarray) -> np.ndarray:
+        variable = self.variable
+        layout = variable.layouts[variable.layout_of_file[index]]
+        values = self._open(index).read(
+            np.zeros(1, int) if variable.repeats_row else rows,
+            layout.row_axis,
+            implied_gaps=variable.implies_gaps,
+            range_is_unpacked=variable.range_is_unpacked,
+        )
+        values = layout.apply(values)
+        return values.repeat(len(rows), axis=0) if variable.repeats_row else values
 
     def _open(self, index: int) -> StoredArray:
-        file = self._files.open(self._pattern, self._folder, self.variable.files[index])
+        variable = self.variable
+        file = self._files.open(self._pattern, self._folder, variable.files[index])
         array = file.get_array(self._member, decode=self._files.decode)
-        expected = (self.variable.rows[index], *self.variable.shape)
+        layout = variable.layouts[variable.layout_of_file[index]]
+        n_rows = 1 if variable.repeats_row else variable.rows[index]
+        expected = layout.find_stored_shape(n_rows, variable.shape)
         if array.shape != expected:
             raise DataError(
                 f"{array.name} has the shape {array.shape} on {os.uname().nodename}, but rank 0 "

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.data.arrays.channels import ChannelArray
-from hpctrain.data.arrays.inspection import DEFAULT_GAP_LABEL, Variable
 from hpctrain.data.arrays.statistics import Statistics, measure_statistics
+from hpctrain.data.arrays.variable import DEFAULT_GAP_LABEL, Variable
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:

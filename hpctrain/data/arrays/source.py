@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+import numpy as np
 from pydantic import TypeAdapter
 
-from hpctrain.data.arrays import preprocessing
+from hpctrain.data.arrays import gaps, preprocessing
 from hpctrain.data.arrays.channels import ChannelArray, Preprocessing
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
-from hpctrain.data.arrays.inspection import (
-    Names,
-    Variable,
-    as_list,
-    check_equal_lengths,
-    inspect_variables,
-)
+from hpctrain.data.arrays.fields import encode_mask
+from hpctrain.data.arrays.inspection import NOT_ALIGNED, Inspection, inspect_variables
 from hpctrain.data.arrays.joined_array import OpenFiles
-from hpctrain.data.arrays.statistics import Statistics, sample_input_rows
-from hpctrain.data.loading.validation_split import split_rows
+from hpctrain.data.arrays.statistics import sample_input_rows
+from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_lengths
+from hpctrain.data.config import ArrayFiles
+from hpctrain.data.loading.validation_split import ComputedRows, Rows, split_rows
 from hpctrain.data.sources.custom_dataset import infer_spec, wrap_datasets
 from hpctrain.data.spec import DataSets, Spec
-from hpctrain.errors import DataError
-
-if TYPE_CHECKING:
-    from hpctrain.data.config import ArrayFiles
+from hpctrain.errors import ConfigError, DataError
 
 _READ_OVERHEAD_BYTES = 8 << 10
 """The fixed cost of one read, as the bytes that could be decompressed in that time."""
@@ -44,6 +39,22 @@ class _Reading:
     lead: int = 0
     inputs: Preprocessing = field(default_factory=Preprocessing)
     targets: Preprocessing = field(default_factory=Preprocessing)
+    history: int = 1
+
+    def to_json(self) -> dict[str, Any]:
+        content: dict[str, Any] = TypeAdapter(_Reading).dump_python(self)
+        return content
+
+
+@dataclass
+class _Survey:
+    """What rank 0 has found in the headers and in a sample of the values."""
+
+    reading: _Reading
+    inspection: Inspection
+    splits: list[OnDiskArrayDataset]
+    """The training set, and the validation set if it has its own arrays."""
+    notes: list[str] = field(default_factory=list)
 
 
 def open_array_datasets(
@@ -64,9 +75,13 @@ def open_array_datasets(
     """
     names = _names_by_key(inputs, targets, test_inputs, test_targets)
     if reading is None:
-        plan = _Reading(inspect_variables(root, names, decode=True, needs_time=False))
-    else:
-        plan = TypeAdapter(_Reading).validate_python(reading)
+        reading = describe_arrays(ArrayFiles.model_validate({"root": root, **names}))
+    return _open_datasets(root, names, TypeAdapter(_Reading).validate_python(reading))
+
+
+def _open_datasets(
+    root: str, names: Mapping[str, Names], plan: _Reading
+) -> tuple[OnDiskArrayDataset, OnDiskArrayDataset | None]:
     all_names = [name for key in names for name in as_list(names[key])]
     files = OpenFiles(root, all_names, decode=plan.decode)
 
@@ -80,12 +95,13 @@ def open_array_datasets(
             ChannelArray(names[target_key], plan.variables[target_key], files, plan.targets),
             plan.lead,
             files,
+            plan.history,
         )
 
     train = open_split("inputs", "targets")
-    if (test_inputs, test_targets) == (inputs, targets):
+    if all(names.get(f"test_{key}") == names[key] for key in ("inputs", "targets")):
         return train, train
-    test = open_split("test_inputs", "test_targets") if test_inputs else None
+    test = open_split("test_inputs", "test_targets") if "test_inputs" in names else None
     return train, test
 
 
@@ -111,53 +127,140 @@ def _names_by_key(
 def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
     """Build the `reading` argument of `open_array_datasets` from file headers alone. Local."""
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
-    needs_time = config.lead > 0
-    variables = inspect_variables(config.root, names, decode=config.decode, needs_time=needs_time)
+    return _plan_reading(config, inspect_variables(config, names).variables).to_json()
+
+
+def _plan_reading(config: ArrayFiles, variables: dict[str, list[Variable]]) -> _Reading:
     moved = preprocessing.find_channels_last(config, variables)
-    inputs = Preprocessing(channels_last="inputs" in moved)
-    targets = Preprocessing(channels_last="targets" in moved)
-    return asdict(_Reading(variables, config.decode, config.lead, inputs, targets))
+    inputs = Preprocessing("inputs" in moved, levels_are_channels=config.levels_are_channels)
+    targets = Preprocessing("targets" in moved, levels_are_channels=config.levels_are_channels)
+    targets.change_over = config.lead if config.predict_change else 0
+    if preprocessing.has_class_labels(config, variables["targets"]):
+        if config.predict_change:
+            raise ConfigError(
+                "data.predict_change needs quantities, but the targets are read as classes. Set "
+                'data.task = "regression", or remove the key'
+            )
+        # A label outside the valid range is often a class of its own, such as the background.
+        for variable in variables["targets"] + variables.get("test_targets", []):
+            variable.implies_gaps = False
+    return _Reading(variables, config.decode, config.lead, inputs, targets, config.history)
+
+
+def check_arrays(config: ArrayFiles) -> list[str]:
+    """Inspect the files as a run does, but call none of the user's code. Return warnings. Local."""
+    return list(_survey(config).inspection.warnings.values())
 
 
 def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
     """Read the headers and some values, and return the `inspection` for `load_arrays`. Local."""
-    factory, arguments = config.get_dataset_factory()
-    train, test = factory(*arguments)
-    splits = [train] if test is None else [train, test]
-    inputs = [dataset.input_array for dataset in splits]
-    targets = [dataset.target_array for dataset in splits]
-    training_pairs, _ = split_rows(config, train, test, holds_out_last=config.lead > 0)
-    rows = sample_input_rows(train, training_pairs)
+    survey = _survey(config)
+    train = survey.splits[0]
+    inputs = [dataset.input_array for dataset in survey.splits]
     with closing(train.files):
-        measured = {
-            "input": preprocessing.plan_inputs(config, inputs, rows),
-            "target": preprocessing.plan_targets(config, targets, rows + config.lead),
-        }
-        spec, hint = _infer_spec(config, train, targets)
-    # The last split is the validation set, or the training set again if there is none.
-    for trained, held_out in ((inputs[0], inputs[-1]), (targets[0], targets[-1])):
-        # No mean at all, or a single one, fits any number of channels.
-        if len(trained.steps.mean) not in (0, 1, held_out.n_channels):
-            raise DataError(
-                f"{held_out.arrays[0].name}: validation samples have the shape {held_out.shape}, "
-                f"and training samples {trained.shape}. Give both the same channels"
-            )
-    steps = {"inputs": asdict(inputs[0].steps), "targets": asdict(targets[0].steps)}
-    notes = [hint, *_describe_gaps(measured, len(rows))]
+        spec, hint = _infer_spec(config, train, [split.target_array for split in survey.splits])
+    notes = [hint, *survey.notes]
     became_floats = inputs[0].steps.fill and not inputs[0].steps.keeps_integers
     if became_floats and preprocessing.may_be_ids(config, inputs):
         notes.append("gaps make the inputs floats: if they are padded ids, set data.decode = false")
     shape = spec.input_shape
     if _looks_channels_last(shape) and not config.channels_last:
         notes.append(f"inputs are {shape}: if channels come last, set data.channels_last = true")
-    reading = arguments[-1]  # the last argument of `open_array_datasets`
-    warnings = [_warn_of_interruptions(splits), _warn_of_slow_reads(train)]
     return {
-        "reading": reading | steps,
+        "reading": survey.reading.to_json(),
+        "fields": survey.inspection.fields.to_json(),
         "spec": asdict(spec),
         "hint": "; ".join(filter(None, notes)),
-        "warnings": [warning for warning in warnings if warning],
+        "warnings": list(survey.inspection.warnings.values()),
     }
+
+
+def _survey(config: ArrayFiles) -> _Survey:
+    names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
+    inspection = inspect_variables(config, names)
+    reading = _plan_reading(config, inspection.variables)
+    train, test = _open_datasets(config.root, names, reading)
+    survey = _Survey(reading, inspection, [train] if test is None else [train, test])
+    with closing(train.files):
+        training, validation, n_lost = _split_pairs(config, train, test)
+        for is_target in (False, True):
+            held_out = gaps.Side(survey.splits[-1], validation, is_target)
+            _plan_side(config, survey, gaps.Side(train, training, is_target), held_out)
+    if n_lost:
+        inspection.warnings["history"] = (
+            f"{n_lost:,} validation target(s) are left out, because fewer than data.history = "
+            f"{config.history} consecutive rows precede them"
+        )
+    if slow := _warn_of_slow_reads(train):
+        inspection.warnings["speed"] = slow
+    return survey
+
+
+def _split_pairs(
+    config: ArrayFiles, train: OnDiskArrayDataset, test: OnDiskArrayDataset | None
+) -> tuple[Rows, Rows, int]:
+    """Return the training pairs, the validation pairs, and how many of those lack their history.
+
+    The split is made without regard to the history, so that runs which differ in it are comparable.
+    """
+    held_out = None if test is None else test.pairs_without_history
+    training, validation = split_rows(
+        config, train.pairs_without_history, held_out, holds_out_last=config.lead > 0
+    )
+    if config.history == 1:
+        return training, validation, 0
+
+    def keep_complete(dataset: OnDiskArrayDataset, pairs: Rows, name: str) -> Rows:
+        first, last = dataset.pairs_without_history.find_rows(pairs[np.array([0, len(pairs) - 1])])
+        kept = range(dataset.pairs.count_before(first), dataset.pairs.count_before(last + 1))
+        if not kept:
+            raise DataError(
+                f"data.history = {config.history} leaves none of the {len(pairs):,} {name} pairs, "
+                "because too few consecutive rows precede them. Lower it, or give more rows"
+            )
+        return ComputedRows(kept)
+
+    complete = keep_complete(test or train, validation, "validation")
+    return keep_complete(train, training, "training"), complete, len(validation) - len(complete)
+
+
+def _plan_side(
+    config: ArrayFiles, survey: _Survey, training: gaps.Side, validation: gaps.Side
+) -> None:
+    """Set the preprocessing of the inputs or the targets, and check their gaps."""
+    is_target = training.is_target
+    plan = preprocessing.plan_targets if is_target else preprocessing.plan_inputs
+    trained = training.array
+    held_out = validation.array
+    rows = sample_input_rows(training.dataset, training.pairs) + (config.lead if is_target else 0)
+    measured = plan(config, [trained, held_out], rows)
+    if measured is None:
+        return
+    # No mean at all, or a single one, fits any number of channels.
+    if len(trained.steps.mean) not in (0, 1, held_out.n_channels):
+        raise DataError(
+            f"{held_out.arrays[0].name}: validation samples have the shape {held_out.shape}, "
+            f"and training samples {trained.shape}. Give both the same channels"
+        )
+    rare_rows, refusal = gaps.search_empty_channels(training, validation, measured)
+    if rare_rows and config.align:
+        rows = np.union1d(rows, rare_rows)
+        measured = plan(config, [trained, held_out], rows) or measured
+    if is_target:
+        refusal = refusal or gaps.describe_empty_validation(validation)
+    if refusal and config.align:
+        raise DataError(refusal)
+    if refusal:
+        survey.inspection.warnings.setdefault("gaps", f"{refusal}. {NOT_ALIGNED}")
+    if is_target and not config.trained_fields:
+        is_unobserved = gaps.find_unobserved_points(training, validation, measured)
+        survey.inspection.fields.unobserved = encode_mask(is_unobserved)
+    if measured.n_gaps:
+        share = 100 * measured.n_gaps / measured.n_values
+        side = "targets" if is_target else "inputs"
+        survey.notes.append(
+            f"{measured.n_gaps:,} gaps ({share:.3g} %) in {len(rows):,} training {side}"
+        )
 
 
 def _looks_channels_last(shape: tuple[int, ...]) -> bool:
@@ -172,11 +275,12 @@ def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) ->
     """Open the inspected arrays on this rank, and start its data-loading processes. Local."""
     factory, arguments = config.get_dataset_factory()
     train, test = factory(*arguments)
-    rows = split_rows(config, train, test, holds_out_last=config.lead > 0)
+    rows = _split_pairs(config, train, test)[:2]
     spec = TypeAdapter(Spec).validate_python(inspection["spec"])
     data = wrap_datasets(config, train, test, rows, spec, inspection["hint"], seed)
     data.windows = [*data.windows, train.files]
     data.warnings = inspection["warnings"]
+    data.fields = inspection["fields"]
     statistics = {
         "mean": train.input_array.steps.mean,
         "std": train.input_array.steps.std,
@@ -208,25 +312,6 @@ def _infer_spec(
     return spec, hint
 
 
-def _describe_gaps(measured: Mapping[str, Statistics | None], n_rows: int) -> Iterator[str]:
-    for side, statistics in measured.items():
-        if statistics and statistics.n_gaps:
-            share = 100 * statistics.n_gaps / statistics.n_values
-            yield f"{statistics.n_gaps:,} gaps ({share:.3g} %) in {n_rows:,} training {side}s"
-
-
-def _warn_of_interruptions(splits: list[OnDiskArrayDataset]) -> str:
-    for dataset in splits:
-        for array in dataset.input_array.arrays + dataset.target_array.arrays:
-            if rows := array.variable.interruptions:
-                return (
-                    f"{array.name}: the time coordinate is missing or does not continue at the "
-                    f"start of {len(rows):,} file(s), first in {array.find_file(rows[0])}. No pair "
-                    "of data.lead spans these places"
-                )
-    return ""
-
-
 def _warn_of_slow_reads(train: OnDiskArrayDataset) -> str:
     """Return a warning if reading a random sample loads ten times its size or more, else ""."""
     arrays = train.input_array.arrays + train.target_array.arrays
@@ -246,6 +331,6 @@ def _warn_of_slow_reads(train: OnDiskArrayDataset) -> str:
     worst = max(chunk_bytes, key=chunk_bytes.__getitem__)
     return (
         f"{worst.name}: shuffled reading is slow, because each sample reads chunks of "
-        f"{worst.variable.rows_per_chunk:,} rows. Save it with chunks of "
+        f"{worst.variable.rows_per_chunk:,} rows. Save it with its samples first and chunks of "
         f"{(1, *worst.variable.shape)}, for example by h5repack -l, nccopy -c or xarray's encoding"
     )

@@ -28,6 +28,8 @@ class Statistics(NamedTuple):
     """The standard deviations. A constant channel gets 1, to avoid a division by zero."""
     n_gaps: int
     n_values: int
+    is_observed: np.ndarray
+    """Where (*shape) any of the rows has a value."""
 
 
 def sample_input_rows(dataset: OnDiskArrayDataset, training: Rows) -> np.ndarray:
@@ -51,7 +53,8 @@ def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
         DataError: The rows hold inf, or NaN that is not declared as a gap.
     """
     count_C, mean_C, squares_C = np.zeros((3, array.n_channels))
-    for block_CN in _iter_blocks(array, rows):
+    is_observed = np.full(array.shape, not array.declares_gaps)
+    for block_CN in _iter_blocks(array, rows, is_observed):
         is_valid_CN = ~np.isnan(block_CN)
         has_undeclared_nan = not array.declares_gaps and not is_valid_CN.all()
         if np.isinf(block_CN).any() or has_undeclared_nan:
@@ -68,15 +71,20 @@ def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
     is_constant_C = std_C <= 1e-12 * np.abs(mean_C)  # up to rounding errors
     std_C[is_constant_C] = 1
     n_values = len(rows) * math.prod(array.shape)
-    return Statistics(mean_C.tolist(), std_C.tolist(), n_values - int(count_C.sum()), n_values)
+    n_gaps = n_values - int(count_C.sum())
+    return Statistics(mean_C.tolist(), std_C.tolist(), n_gaps, n_values, is_observed)
 
 
-def _iter_blocks(array: ChannelArray, rows: np.ndarray) -> Iterator[np.ndarray]:
-    """Yield the values as small float64 blocks (channels, n), even if a row is large."""
+def _iter_blocks(
+    array: ChannelArray, rows: np.ndarray, is_observed: np.ndarray
+) -> Iterator[np.ndarray]:
+    """Yield the values as small float64 blocks (channels, n), and mark them in `is_observed`."""
     n_channels = array.n_channels
     rows_per_read = max(1, _BLOCK_VALUES // math.prod(array.shape))
     for start in range(0, len(rows), rows_per_read):
         values = array.read_decoded(rows[start : start + rows_per_read])
+        if not is_observed.all():
+            is_observed |= ~np.isnan(values).all(0)
         values_CBN = values.reshape(len(values), n_channels, -1).swapaxes(0, 1)
         values_CN = values_CBN.reshape(n_channels, -1)
         for block_CN in np.array_split(values_CN, math.ceil(values.size / _BLOCK_VALUES), axis=1):

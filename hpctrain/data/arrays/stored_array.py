@@ -1,12 +1,13 @@
 """One array of one file, decoded according to the Climate and Forecast (CF) conventions.
 
 Attributes such as `scale_factor` say how to unpack the stored numbers, and `_FillValue` marks the
-gaps (missing values).
+gaps (missing values). A valid range and NetCDF's default fill value imply further gaps.
 """
 
 from __future__ import annotations
 
 import importlib
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,6 +19,18 @@ import numpy as np
 from hpctrain.errors import BackendError, DataError
 
 _NEUTRAL_PACKING = {"scale_factor": 1, "add_offset": 0}
+_DEFAULT_FILL_VALUES = {
+    "i2": -32767,
+    "u2": 65535,
+    "i4": -2147483647,
+    "u4": 4294967295,
+    "i8": -9223372036854775806,
+    "u8": 18446744073709551614,
+    "f4": 9.969209968386869e36,
+    "f8": 9.969209968386869e36,
+}
+"""What NetCDF stores for unwritten values. Bytes are left out, since images use all 256 values."""
+_RANGE_SAMPLE_VALUES = 1 << 16
 
 
 def import_reader(module: str, name: object) -> Any:
@@ -38,9 +51,10 @@ class StoredArray:
     shape: tuple[int, ...]
     stored_dtype: np.dtype
     read_stored: Callable[[Any], np.ndarray]
-    """Returns a new array with the rows of a slice, or of ascending indices."""
+    """Returns a new array for an index of slices and at most one array of ascending rows."""
     attributes: Mapping[str, Any] = field(default_factory=dict)
-    rows_per_chunk: int = 1
+    chunks: tuple[int, ...] | None = None
+    is_netcdf: bool = False
 
     def get_attribute(self, key: str, default: Any = None) -> Any:
         """Return an attribute as a number or text, which HDF5 may hold as an array or as bytes."""
@@ -57,7 +71,9 @@ class StoredArray:
         values: list[Any] = []
         kind = self.stored_dtype.kind
         for key in ("_FillValue", "missing_value"):
-            declared = np.ravel(self.get_attribute(key, []))
+            if key not in self.attributes:
+                continue
+            declared = np.ravel(self.get_attribute(key))
             # A boolean attribute is a flag. As a fill value, it would turn every 0 or 1 into a gap.
             if declared.dtype == bool:
                 continue
@@ -104,24 +120,119 @@ class StoredArray:
         """The type of the unpacked values, before gaps turn integers into floats."""
         return self._unpack(np.zeros(1, self.stored_dtype.newbyteorder("="))).dtype
 
-    def read(self, rows: np.ndarray) -> np.ndarray:
-        """Return the values of ascending, distinct rows, with NaN for gaps."""
+    @property
+    def is_packed(self) -> bool:
+        """True if the values are the stored numbers after scaling."""
+        return bool(self._packing.keys() & _NEUTRAL_PACKING.keys())
+
+    @property
+    def implies_gaps(self) -> bool:
+        """True if the array has a valid range, or NetCDF's default fill value applies."""
+        return self._default_fill_value is not None or self.valid_range is not None
+
+    @cached_property
+    def _default_fill_value(self) -> Any:
+        value = _DEFAULT_FILL_VALUES.get(self.stored_dtype.str[1:])
+        is_replaced = "_FillValue" in self.attributes or "_Unsigned" in self._packing
+        if value is None or is_replaced or not self.is_netcdf:
+            return None
+        return self.stored_dtype.type(value)
+
+    @cached_property
+    def valid_range(self) -> tuple[Any, Any] | None:
+        """The smallest and the largest valid number, if the array declares a usable range."""
+        if not any(key in self.attributes for key in ("valid_range", "valid_min", "valid_max")):
+            return None
+        bounds = [self.get_attribute("valid_min", -np.inf), self.get_attribute("valid_max", np.inf)]
+        if np.size(self.get_attribute("valid_range")) == 2:
+            bounds = list(np.ravel(self.get_attribute("valid_range")))
+        are_numbers = all(isinstance(bound, int | float | np.number) for bound in bounds)
+        if not are_numbers or self.stored_dtype.kind not in "iuf":
+            return None
+        low, high = (self._apply_sign(np.array(bound))[()] for bound in bounds)
+        if self.stored_dtype.kind == "f":  # a float32 value may have been rounded past its bound
+            with np.errstate(over="ignore"):
+                low, high = np.array([low, high]).astype(self.stored_dtype)
+        elif not self.is_packed and high > np.iinfo(self.dtype).max and 0 <= low < high < 256:
+            return None  # bytes from 0 to 255, which NetCDF-3 can store only as signed ones
+        return (low, high) if low < high else None
+
+    def has_range_in_unpacked_units(self) -> bool:
+        """Tell from some rows whether a packed array's valid range applies after unpacking.
+
+        CF prescribes stored units, but many files differ, such as NCEP's. Taking such a range
+        literally would discard most distinct values, whereas real flags are few.
+        """
+        assert self.valid_range
+        count = max(3, _RANGE_SAMPLE_VALUES // max(1, math.prod(self.shape[1:])))
+        rows = np.unique(np.linspace(0, self.shape[0] - 1, min(count, 64)).astype(int))
+        stored = np.setdiff1d(self.read_stored(rows), self._fill_numbers)
+        stored = stored.astype(self.stored_dtype.newbyteorder("="))
+        is_outside = self._is_outside(self._apply_sign(stored))
+        n_disputed = (is_outside & ~self._is_outside(self._unpack(stored))).sum()
+        if not n_disputed:
+            return any(np.isfinite(b) and b.dtype.kind == "f" for b in self.valid_range)
+        return bool(n_disputed > (~is_outside).sum())
+
+    def read(
+        self,
+        rows: np.ndarray,
+        axis: int | None = 0,
+        *,
+        implied_gaps: bool = False,
+        range_is_unpacked: bool = False,
+    ) -> np.ndarray:
+        """Return the values (B, ...) of ascending, distinct rows, with NaN for gaps.
+
+        Args:
+            rows: Indices along `axis`.
+            axis: The axis of rows, or None to read the whole array as one row.
+            implied_gaps: Also apply the valid range and the default fill value, as netCDF4 does.
+            range_is_unpacked: Keep the values that lie in the valid range after unpacking.
+        """
         is_range = rows[-1] - rows[0] == len(rows) - 1
-        stored = self.read_stored(slice(rows[0], rows[-1] + 1) if is_range else rows)
+        index = slice(rows[0], rows[-1] + 1) if is_range else rows
+        if axis is None:
+            stored = np.asarray(self.read_stored(...))[None]
+        elif axis:
+            stored = np.moveaxis(self.read_stored((*[slice(None)] * axis, index)), axis, 0)
+        else:
+            stored = self.read_stored(index)
         # torch supports only the native byte order.
         stored = np.require(stored, stored.dtype.newbyteorder("="), ["C_CONTIGUOUS", "WRITEABLE"])
         values = self._unpack(stored)
-        for fill_value in self._fill_numbers:
-            values = values.astype(float_dtype(values.dtype), copy=False)
-            np.putmask(values, stored == fill_value, np.nan)
+        gaps = [stored == fill_value for fill_value in self._fill_numbers]
+        if implied_gaps and self._default_fill_value is not None:
+            gaps.append(stored == self._default_fill_value)
+        if implied_gaps and self.valid_range:
+            gaps.append(self._is_outside(self._apply_sign(stored)))
+            if range_is_unpacked and self.is_packed:
+                rounding = abs(self._packing.get("scale_factor", 0))
+                gaps[-1] &= self._is_outside(values, rounding)
+        for is_gap in gaps:
+            if is_gap.any():
+                values = values.astype(float_dtype(values.dtype), copy=False)
+                np.putmask(values, is_gap, np.nan)
         return values
+
+    def _is_outside(self, numbers: np.ndarray, margin: float = 0) -> np.ndarray:
+        assert self.valid_range
+        low, high = self.valid_range
+        is_outside: np.ndarray = (numbers < low - margin) | (numbers > high + margin)
+        return is_outside
+
+    def _apply_sign(self, stored: np.ndarray) -> np.ndarray:
+        """Apply `_Unsigned` to numbers of the stored type."""
+        if "_Unsigned" not in self._packing or stored.dtype.str[1:] != self.stored_dtype.str[1:]:
+            return stored
+        return stored.astype(f"{'u' if stored.dtype.kind == 'i' else 'i'}{stored.itemsize}")
 
     def _unpack(self, stored: np.ndarray) -> np.ndarray:
         if not self._packing:
             return stored
         xarray = import_reader("xarray", f"{self.name} has {' and '.join(self._packing)}")
         attributes = dict(self._packing)
-        if self.fill_values and attributes.keys() & _NEUTRAL_PACKING.keys():
+        if self.fill_values and self.is_packed:
             # The float dtype that xarray chooses depends on whether `_FillValue` is set.
             attributes["_FillValue"] = (self._fill_numbers or self.fill_values)[0]
         packed = xarray.Variable(["element"], stored.ravel(), attributes)

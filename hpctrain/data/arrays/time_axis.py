@@ -1,95 +1,142 @@
-"""Tells where the time coordinate continues from one file to the next, for `data.lead`."""
+"""Time coordinates: converts their units, formats them, and advances them by time steps."""
 
 from __future__ import annotations
 
-import posixpath
-from collections.abc import Sequence
-from statistics import median_low
-from typing import NamedTuple
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from hpctrain.data.arrays.formats import ArrayFile
 from hpctrain.data.arrays.stored_array import import_reader
-from hpctrain.errors import DataError
+from hpctrain.errors import BackendError
 
+_UNDECODABLE = (ValueError, OverflowError, TypeError)
 _STEP_TOLERANCE = 0.2
 """The fraction by which time steps may differ, as months of 28 and 31 days do."""
-_TIME_NAMES = ("time", "Time", "TIME", "valid_time", "XTIME")
-"""Common names of the time coordinate. ERA5 uses "valid_time", and WRF uses "XTIME"."""
 
 
-class TimeSpan(NamedTuple):
-    """The first two and the last two times of a file, or fewer if it has fewer rows."""
+class Times(NamedTuple):
+    """The float64 values (N,) of a time coordinate, in units such as "days since 2000-01-01"."""
 
-    times: np.ndarray
+    values: np.ndarray
+    units: str = ""
+    calendar: str = "standard"
+
+    @property
+    def has_dates(self) -> bool:
+        """False for a plain number, such as the time since the start of a simulation."""
+        return " since " in self.units
+
+    def convert(self, units: str) -> np.ndarray:
+        """Return the values in other units, or NaN if they cannot be converted."""
+        if units == self.units:
+            return self.values
+        if self.has_dates and " since " in units:
+            with suppress(*_UNDECODABLE):
+                origin, unit_s = _parse_units(self.units, self.calendar)
+                new_origin, new_unit_s = _parse_units(units, self.calendar)
+                offset_s: float = (origin - new_origin).total_seconds()
+                return (self.values * unit_s + offset_s) / new_unit_s
+        return np.full(len(self.values), np.nan)
+
+    def to_dates(self) -> Any:
+        """Return an array of cftime's dates."""
+        units = re.sub(r"^\w+", "seconds", self.units)
+        seconds = self.convert(units)
+        if not np.isfinite(seconds).all():
+            raise ValueError(f'the times in "{self.units}" are not dates')
+        return _import_cftime(units).num2date(seconds.round(3), units, self.calendar)
+
+    def format(self, row: int) -> str:
+        """Return one time as a date, or else as a number with its units."""
+        with suppress(BackendError, *_UNDECODABLE):
+            (date,) = self._replace(values=self.values[[row]]).to_dates()
+            return str(date).removesuffix(" 00:00:00")
+        return f"{self.values[row]:.10g} {self.units}".strip()
+
+    def format_duration(self, duration: float) -> str:
+        """Return a difference of two values as a text such as "6 hours"."""
+        return f"{duration:.6g} {self.units.partition(' since ')[0]}".strip()
+
+
+@dataclass(frozen=True)
+class TimeStep:
+    """The usual time from one row of a series to the next."""
+
+    length: float
     units: str
     calendar: str
+    is_regular: bool
+    examples: tuple[float, ...]
+    """The first times of the series, which show whether it counts calendar months."""
+    target_shift: float = 0
+    """The number of steps by which a row of the targets is later than that row of the inputs."""
+
+    def length_in(self, units: str) -> float:
+        """Return the length in the units of another time coordinate, or NaN if it is unknown."""
+        start, end = Times(np.array([0, self.length]), self.units, self.calendar).convert(units)
+        return float(end - start)
+
+    def advance(self, times: Times, steps: np.ndarray) -> np.ndarray:
+        """Return each time (N,) plus its number of `steps` (N,), by the calendar for months."""
+        later: np.ndarray = times.values + steps * self.length_in(times.units)
+        months = self._count_months()
+        rows = np.flatnonzero((steps != 0) & (np.abs(steps - steps.round()) < _STEP_TOLERANCE))
+        if months and np.isfinite(later).all():
+            origin, unit_s = _parse_units(times.units, times.calendar)
+            dates = times._replace(values=times.values[rows]).to_dates()
+            for row, date in zip(rows, dates, strict=True):
+                moved = self._add_months(date, months * round(steps[row]))
+                later[row] = (moved - origin).total_seconds() / unit_s
+        return later
+
+    def _example_dates(self) -> Any:
+        return Times(np.array(self.examples), self.units, self.calendar).to_dates()
+
+    def _count_months(self) -> int:
+        """Return the number of calendar months in a step, or 0 if it is a fixed duration."""
+        try:
+            dates = self._example_dates()
+        except _UNDECODABLE:
+            return 0
+        days = [date.day for date in dates]
+        if max(days) - min(days) > 3:  # the last day of a month varies from 28 to 31
+            return 0
+        return max(0, int(np.diff([12 * date.year + date.month for date in dates]).min()))
+
+    def _add_months(self, date: Any, count: int) -> Any:
+        """Return the same place in a later month: its middle, its last day, or the same day."""
+        year, month = divmod(12 * date.year + date.month - 1 + count, 12)
+        first = date.replace(year=year, month=month + 1, day=1)
+        examples = [date, *self._example_dates()]
+        if all(example == _middle_of_month(example) for example in examples):
+            return _middle_of_month(first)
+        if all(example.day == example.daysinmonth for example in examples):
+            return first.replace(day=first.daysinmonth)
+        return first.replace(day=min(date.day, first.daysinmonth))
 
 
-def read_time_span(file: ArrayFile, name: str) -> TimeSpan | None:
-    """Read the coordinate of an array's first axis, or else an array of times beside it. Local.
-
-    Raises:
-        DataError: Time is another axis than the first.
-    """
-    dimensions = file.list_dimensions(name)
-    axes = [posixpath.basename(dimension) for dimension in dimensions]
-    if any(axis in _TIME_NAMES for axis in axes) and axes[0] not in _TIME_NAMES:
-        raise DataError(
-            f"{file.path}:{name} has the axes {', '.join(axes)}, but data.lead counts along the "
-            'first. Transpose it, or see the recipe for trajectories in the guide "Scientific data"'
-        )
-    if not name:  # the file is a single array
-        return None
-    n_rows = file.get_array(name).shape[0]
-    for candidate in [*dimensions[:1], *_TIME_NAMES]:
-        place = posixpath.join(posixpath.dirname(name), candidate)
-        if not file.has_array(place):
-            continue
-        array = file.get_array(place)
-        # NetCDF-4 stores a dimension without a coordinate as an array of zeros, and marks that
-        # array with this text in its NAME attribute.
-        is_placeholder = "not a netCDF variable" in array.get_attribute("NAME", "")
-        if array.shape == (n_rows,) and array.dtype.kind in "iuf" and not is_placeholder:
-            # The first two and the last two rows, as far as they exist.
-            rows = np.unique(np.clip([0, 1, n_rows - 2, n_rows - 1], 0, n_rows - 1))
-            units = array.get_attribute("units", "")
-            calendar = array.get_attribute("calendar", "standard")
-            return TimeSpan(array.read(rows).astype(float), units, calendar)
-    return None
+def is_one_step(duration: Any, step: Any) -> Any:
+    """Return whether durations equal a time step, within the variation of months. NaN does not."""
+    return abs(duration - step) < _STEP_TOLERANCE * step
 
 
-def find_interruptions(spans: Sequence[TimeSpan | None]) -> list[int]:
-    """Return the indices of the files that do not begin one time step after their predecessor."""
-    units = next((span.units for span in spans if span), "")
-    times = [_convert(span, units) for span in spans]
-    jumps = [after[0] - before[-1] for before, after in zip(times, times[1:], strict=False)]
-    forward = [jump for jump in jumps if jump > 0]
-    usual_jump = median_low(forward) if forward else np.nan
-    interruptions = []
-    for index, jump in enumerate(jumps, start=1):
-        last_two = times[index - 1][-2:]
-        first_two = times[index][:2]
-        steps = [*np.diff(last_two), *np.diff(first_two)]
-        # If both files have only one row, use the median time difference between files as the step.
-        if not steps:
-            steps = [usual_jump]
-        # An unknown time is NaN, which fails the comparison and so counts as an interruption.
-        if not all(abs(jump - step) < _STEP_TOLERANCE * step for step in steps):
-            interruptions.append(index)
-    return interruptions
+def _middle_of_month(date: Any) -> Any:
+    days, halves = divmod(date.daysinmonth, 2)
+    return date.replace(day=1 + days, hour=12 * halves, minute=0, second=0, microsecond=0)
 
 
-def _convert(span: TimeSpan | None, units: str) -> np.ndarray:
-    """Return the times in other units, such as "days since 2000-01-01", or NaN if unknown."""
-    if span is None:
-        return np.array([np.nan])
-    if span.units == units:
-        return span.times
-    cftime = import_reader("cftime", f'a time coordinate in "{span.units}"')
-    try:
-        dates = cftime.num2date(span.times, span.units, span.calendar)
-        return np.asarray(cftime.date2num(dates, units, span.calendar), float)
-    except (ValueError, OverflowError):
-        return np.array([np.nan])
+@lru_cache(maxsize=16)
+def _parse_units(units: str, calendar: str) -> tuple[Any, float]:
+    """Return the date from which a coordinate counts, and the length of its unit in seconds."""
+    if units.startswith("nanoseconds"):  # xarray writes these, but cftime does not know them
+        return _parse_units(units.removeprefix("nano"), calendar)[0], 1e-9
+    origin, later = _import_cftime(units).num2date([0, 1], units, calendar)
+    return origin, (later - origin).total_seconds()
+
+
+def _import_cftime(units: str) -> Any:
+    return import_reader("cftime", f'a time coordinate in "{units}"')

@@ -138,7 +138,11 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "leader_loss": ("", "validation loss of the leader replica"),
         "leader_rmse": ("target units", "validation RMSE of the leader replica"),
         "leader_accuracy": ("", "validation accuracy of the leader replica"),
-        "metrics": ("", "custom metrics that the `evaluate.metrics` function returned, by name"),
+        "metrics": (
+            "",
+            "custom metrics that the `evaluate.metrics` function returned, by name. Array files "
+            "add `rmse_NAME` for each target variable, and forecasts also `persistence_rmse_NAME`",
+        ),
         "best": ("", "best value of `evaluate.keep_best` so far"),
         "best_step": ("steps", "the step at which the value in `best` was reached"),
         "since_best": ("", "number of evaluations since `best_step`"),

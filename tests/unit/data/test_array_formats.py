@@ -97,7 +97,7 @@ def test_randomly_generated_files_are_read_as_xarray_or_h5py_reads_them(form):
             for n in range(8, 8 + rng.integers(1, 5))  # 10 must follow 9
         ]
         names = [f"{seed}-*.{suffix}:v"]
-        data = load_arrays(inputs=names, targets=names)
+        data = load_arrays(inputs=names, targets=names, test_inputs=names, test_targets=names)
         indices = rng.integers(0, len(data.train), 12)
         inputs, targets = data.train.batch(indices, 0)
         data.close()
@@ -292,15 +292,15 @@ def test_files_on_different_grids_are_refused():
         load_arrays(inputs=["1.h5:x", "2.h5:x"], targets="1.h5:x")
 
 
-def test_swapped_axes_of_a_square_grid_are_refused():
+def test_swapped_axes_of_a_square_grid_are_put_in_order():
+    values = np.tile(np.arange(9.0).reshape(3, 3), (5, 1, 1))
     for number, labels in enumerate(["tyx", "txy"]):
         with h5py.File(f"{number}.h5", "w") as file:
-            file["v"] = np.ones((5, 3, 3))
+            file["v"] = np.einsum(f"tyx->{labels}", values)
             for axis, label in zip(file["v"].dims, labels, strict=True):
                 axis.label = label
     for inputs in ("*.h5:v", ["0.h5:v", "1.h5:v"]):
-        with pytest.raises(DataError, match=r"1.h5:v has the axes \('t', 'x', 'y'\), but"):
-            load_arrays(inputs=inputs, targets=inputs)
+        assert (read_all(load_arrays(inputs=inputs, targets=inputs).train)[0] == values[0]).all()
 
 
 def test_a_pattern_of_tables_is_refused():

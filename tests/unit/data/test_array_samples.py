@@ -219,8 +219,9 @@ def test_each_file_may_count_time_from_its_own_start(form):
     data.close()
     assert len(data.train) + len(data.test) == 22 + 10
     assert "first in 2003.data" in data.warnings[0]
-    with pytest.raises(DataError, match="has the axes y, time"):
-        load_arrays(inputs="*.data:turned", targets="*.data:turned", lead=1)
+    turned = load_arrays(inputs="*.data:turned", targets="*.data:turned", lead=1)
+    assert np.array_equal(read_all(turned.train)[0][:12], normal(2, 12).T)
+    turned.close()
 
 
 def test_a_lazy_split_holds_each_row_once_and_a_resumed_run_keeps_its_split(monkeypatch):
