@@ -1,14 +1,15 @@
 """Does a TOML file alone train on scientific files as well as a plain PyTorch loop?
 
     ostia   configs/fields.toml forecasts next month's sea surface temperature with the U-Net.
+    a1b     The same file, with other names, forecasts next year's air temperature.
     darcy   The FNO of neuraloperator solves Darcy flow on a 16x16 grid.
 
-hpctrain trains on 2 ranks, once without a stop, and once with SIGUSR1 and a resume. The plain loop
+hpctrain trains on 2 ranks with three seeds, and once more with SIGUSR1 and a resume. The plain loop
 has the same model, optimizer, schedule and split, and reads the files by itself. Each run appends
 its validation rmse to benchmarks/results/scientific_data.jsonl. The run "same-order" is the plain
-loop with the seed and the sample order of hpctrain.
+loop with the seed and the sample order of hpctrain, and "baselines" scores simple forecasts.
 
-The data folder holds ostia_monthly.nc of SciTools/iris-sample-data, and darcy_train_16.npz and
+The data folder holds the two NetCDF files of SciTools/iris-sample-data, and darcy_train_16.npz and
 darcy_test_16.npz, which are the tensors x and y of neuraloperator's .pt files of these names.
 """
 
@@ -32,7 +33,6 @@ from safetensors.numpy import load_file
 from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
-import hpctrain
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config
 from hpctrain.data.spec import Spec
@@ -40,30 +40,40 @@ from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks/results/scientific_data.jsonl"
-CONFIGS = {"ostia": ROOT / "configs/fields.toml", "darcy": Path(__file__).with_name("darcy.toml")}
-RUNS = ["hpctrain", "resumed", "plain-0", "plain-1", "plain-2", "same-order"]
+SERIES = {
+    "ostia": "ostia_monthly.nc:surface_temperature",
+    "a1b": "A1B_north_america.nc:air_temperature",
+}
+ROWS_PER_YEAR = {"ostia": 12, "a1b": 1}
+CONFIGS = dict.fromkeys(SERIES, ROOT / "configs/fields.toml")
+CONFIGS["darcy"] = Path(__file__).with_name("darcy.toml")
+SEEDED = [f"{trainer}-{seed}" for trainer in ("hpctrain", "plain") for seed in range(3)]
+RUNS = [*SEEDED, "resumed", "same-order", "baselines"]
 STOP_STEP = 100
 EXIT_STOPPED = 75
 
 
-def read_ostia(data: Path) -> xarray.DataArray:
-    return xarray.load_dataset(data / "ostia_monthly.nc")["surface_temperature"]
+def read_series(task: str, data: Path) -> tuple[xarray.DataArray, int]:
+    """Return a forecast's fields, and how many of the last are validation targets."""
+    file, name = SERIES[task].split(":")
+    series = xarray.load_dataset(data / file, decode_timedelta=False)[name]
+    return series, round(load_config(CONFIGS[task]).run.data.test_fraction * (len(series) - 1))
 
 
 def read_pairs(task: str, data: Path) -> tuple[Tensor, Tensor, int]:
-    """Return the inputs and targets (N, 1, H, W), and how many of the first are for training."""
-    if task == "ostia":
-        fields = torch.tensor(read_ostia(data).values).unsqueeze(1)
-        pairs = len(fields) - 1
-        held_out = round(load_config(CONFIGS[task]).run.data.test_fraction * pairs)
-        return fields[:-1], fields[1:], pairs - held_out
+    """Return the inputs and targets (N, C, H, W), and how many of the first are for training."""
+    if task in SERIES:
+        series, held_out = read_series(task, data)
+        history = load_config(CONFIGS[task]).run.data.history
+        windows = torch.tensor(series.values).unfold(0, history + 1, 1).movedim(-1, 1)
+        return windows[:, :-1], windows[:, -2:].diff(dim=1), len(windows) - held_out
     train, test = (np.load(data / f"darcy_{split}_16.npz") for split in ("train", "test"))
     inputs, targets = (torch.tensor(np.concatenate([train[key], test[key]])) for key in "xy")
     return inputs.float().unsqueeze(1), targets.float().unsqueeze(1), len(train["x"])
 
 
 def standardize(fields: Tensor, n_train: int) -> tuple[Tensor, float]:
-    values = fields[:n_train].double().numpy()
+    values = fields[:n_train, -1].double().numpy()
     std = float(np.nanstd(values))
     return (fields - float(np.nanmean(values))) / std, std
 
@@ -77,8 +87,10 @@ def train_plain(task: str, data: Path, seed: int, *, same_order: bool = False) -
     inputs, targets, n_train = read_pairs(task, data)
     inputs = standardize(inputs, n_train)[0].nan_to_num()
     targets, unit = standardize(targets, n_train)
-    shape = tuple(inputs.shape[1:])
-    spec = Spec("regression", shape, "float32", math.prod(shape), target_shape=shape)
+    shape = tuple(targets.shape[1:])
+    spec = Spec(
+        "regression", tuple(inputs.shape[1:]), "float32", math.prod(shape), target_shape=shape
+    )
     torch.manual_seed(seed)
     model = run.model.build(spec)
     groups = [
@@ -106,6 +118,30 @@ def train_plain(task: str, data: Path, seed: int, *, same_order: bool = False) -
     return {"rmse": unit * rmse(predicted, targets[n_train:]), "steps": schedule.last_epoch}
 
 
+def score_baselines(task: str, data: Path) -> dict[str, float]:
+    """Return the errors of four forecasts without a network, fitted to the training rows."""
+    series, held_out = read_series(task, data)
+    fields = torch.tensor(series.values).double()
+    truth = fields[-held_out:]
+    before = slice(-held_out - 1, -1)
+    period = ROWS_PER_YEAR[task]
+    normal = torch.stack(
+        [fields[row % period : -held_out : period].mean(0) for row in range(len(fields))]
+    )
+    # One regression for all points predicts the next change from the changes within the input.
+    inputs, changes, n_train = read_pairs(task, data)
+    features = inputs.diff(dim=1).movedim(1, -1).double()
+    changes = changes[:, 0].double()
+    is_sea = changes[:n_train].isfinite()
+    fit = torch.linalg.lstsq(features[:n_train][is_sea], changes[:n_train][is_sea])
+    return {
+        "persistence": rmse(fields[before], truth),
+        "climatology": rmse(normal[-held_out:], truth),
+        "anomaly_persistence": rmse(normal[-held_out:] + (fields - normal)[before], truth),
+        "linear": rmse(features[n_train:] @ fit.solution, changes[n_train:]),
+    }
+
+
 def read_last_line(folder: Path, kind: str) -> dict[str, Any]:
     """Return the newest complete line of this kind in a run's metrics, or {}."""
     file = folder / "metrics.jsonl"
@@ -113,9 +149,13 @@ def read_last_line(folder: Path, kind: str) -> dict[str, Any]:
     return next((line for line in map(json.loads, reversed(lines)) if line["kind"] == kind), {})
 
 
-def train_hpctrain(task: str, data: Path, folder: Path, *, stops: bool) -> dict[str, Any]:
+def train_hpctrain(
+    task: str, data: Path, folder: Path, seed: int, *, stops: bool
+) -> dict[str, Any]:
     command = ["mpirun", "-n", "2", "hpctrain", "train", str(CONFIGS[task]), f"--out={folder}"]
-    command.append(f"--set=data.root={data}")
+    command += [f"--set=data.root={data}", f"--set=seed={seed}"]
+    if task in SERIES:
+        command += [f'--set=data.{key}=["{SERIES[task]}"]' for key in ("inputs", "targets")]
     result = {}
     if stops:
         with subprocess.Popen(command) as job:
@@ -133,21 +173,22 @@ def train_hpctrain(task: str, data: Path, folder: Path, *, stops: bool) -> dict[
     return result | {"rmse": last["rmse"], "steps": last["step"], "weights": digest.hexdigest()}
 
 
-def check_forecast(data: Path, folder: Path) -> dict[str, float]:
-    """Score `predict` and the repetition of last month, and draw the last forecast."""
-    inputs, targets, n_train = read_pairs("ostia", data)
-    predicted = torch.tensor(hpctrain.predict(folder, data / "ostia_monthly.nc"))[:-1]
-    draw_forecast(read_ostia(data)[-1], predicted[-1, 0].numpy())
-    return {
-        "predict_rmse": rmse(predicted[n_train:], targets[n_train:]),
-        "last_month_rmse": rmse(inputs[n_train:], targets[n_train:]),
-    }
+def check_forecast(task: str, data: Path, folder: Path) -> dict[str, float]:
+    """Subtract the truth from the file that `predict` writes, and draw the last sea forecast."""
+    truth, held_out = read_series(task, data)
+    file = folder / "forecast.nc"
+    subprocess.run(["hpctrain", "predict", folder, data / SERIES[task], "--out", file], check=True)
+    forecast = xarray.load_dataset(file)[truth.name]
+    if task == "ostia":
+        draw_forecast(truth[-1], forecast.sel(time=truth.time[-1]).values)
+    errors = (forecast - truth)[-held_out:]
+    return {"predict_rmse": float((errors**2).mean() ** 0.5)}
 
 
 def draw_forecast(truth: xarray.DataArray, predicted: np.ndarray) -> None:
     month = truth.time.dt.strftime("%B %Y").item()
     panels = {
-        "Predicted from the month before": np.where(truth.isnull(), np.nan, predicted),
+        "Predicted from the three months before": predicted,
         f"True sea surface temperature, {month}": truth.values,
     }
     limits = {"vmin": float(truth.min()), "vmax": float(truth.max())}
@@ -180,10 +221,15 @@ def main() -> None:
                 row |= train_plain(task, args.data, seed=int(run.removeprefix("plain-")))
             elif run == "same-order":
                 row |= train_plain(task, args.data, seed=0, same_order=True)
+            elif run == "baselines":
+                if task not in SERIES:
+                    continue
+                row |= score_baselines(task, args.data)
             else:
-                row |= train_hpctrain(task, args.data, folder, stops=run == "resumed")
-            if (task, run) == ("ostia", "hpctrain"):
-                row |= check_forecast(args.data, folder)
+                seed = 0 if run == "resumed" else int(run.removeprefix("hpctrain-"))
+                row |= train_hpctrain(task, args.data, folder, seed, stops=run == "resumed")
+            if task in SERIES and run == "resumed":
+                row |= check_forecast(task, args.data, folder)
             print(row, flush=True)
             with RESULTS.open("a") as file:
                 print(json.dumps(row | {"machine": describe_machine()}), file=file)

@@ -7,7 +7,6 @@ import os
 import resource
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -22,17 +21,7 @@ _OTHER_OPEN_FILES = 128
 
 def open_hdf5(path: Path) -> Any:
     """Open an HDF5 file for reading, without the lock that some file systems refuse. Local."""
-    h5py = import_reader("h5py", path)
-    return h5py.File(h5py.h5f.open(os.fsencode(path), h5py.h5f.ACC_RDONLY, _access_without_lock()))
-
-
-@cache
-def _access_without_lock() -> Any:
-    import h5py
-
-    properties = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
-    properties.set_file_locking(False, ignore_when_disabled=False)
-    return properties
+    return import_reader("h5py", path).File(path, "r", locking=False)
 
 
 def find_dataset(file: Any, name: str) -> Any:
