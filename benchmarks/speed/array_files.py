@@ -181,7 +181,7 @@ for line in sys.stdin:
     loaded = time.perf_counter()
     rng = numpy.random.default_rng(0)
     count = 0
-    while time.perf_counter() - loaded < 0.3:
+    while time.perf_counter() - loaded < 0.3 or count < 1000:
         count += len(data.train.batch(rng.choice(len(data.train), 64, replace=False), 0)[0])
     rate = count / (time.perf_counter() - loaded)
     data.close()

@@ -488,7 +488,8 @@ class ArrayFiles(OnDisk, ItemSource):
         if not self.standardize or self.collate:
             raise ValueError("predict_change needs standardize = true, and no collate function")
         inputs = [self.inputs] if isinstance(self.inputs, str) else self.inputs
-        for target in [self.targets] if isinstance(self.targets, str) else self.targets:
+        targets = [self.targets] if isinstance(self.targets, str) else self.targets
+        for target in targets:
             if target not in inputs:
                 raise ValueError(
                     f'predict_change needs the last value of the target "{target}"; add it to '

@@ -102,10 +102,12 @@ class ArrayInputs:
             rows = np.arange(self.n_rows)
             last_rows = self._bounds[np.searchsorted(self._bounds, rows, side="right")] - 1
             known_rows = np.minimum(rows + self.config.lead, last_rows)
-            steps = rows + self.config.lead - known_rows + step.target_shift
+            steps = rows + self.config.lead - known_rows
             times = times._replace(values=times.values[known_rows])
             if steps.any():
                 times = times._replace(values=step.advance(times, steps))
+            if step.target_shift:
+                times = step.shift_to_targets(times)
         elif self.config.lead:
             return None
         return times if times and np.isfinite(times.values).all() else None
@@ -122,7 +124,7 @@ class ArrayInputs:
             array.steps.mean = config.mean
             array.steps.std = config.std
             _check_fit(self._model, self._source, array, config.history)
-            if array.declares_gaps:
+            if array.declares_gaps and len(config.mean) in (1, array.n_channels):
                 array.steps.fill = config.mean
                 array.steps.keeps_integers = dtype.kind == "i"
             targets = self._open("targets", files) if config.predict_change else None
@@ -181,7 +183,7 @@ def _name_sides(source: str, config: ArrayFiles) -> dict[str, Names]:
     if isinstance(inputs, list) and "," not in source:
         for index, trained in enumerate(config.trained_fields.get("inputs", [])):
             if trained["is_static"]:
-                inputs[index] = _find_static_input(inputs[index], config.inputs[index], config.root)
+                inputs[index] = _find_static_input(inputs[index], config, index)
     new_name = dict(zip(as_list(config.inputs), as_list(inputs), strict=True))
     # Without a stored description, the new files are the only source of the targets' axes.
     needs_targets = config.predict_change or not config.trained_fields
@@ -194,18 +196,27 @@ def _name_sides(source: str, config: ArrayFiles) -> dict[str, Names]:
     }
 
 
-def _find_static_input(new: str, trained: str, root: str) -> str:
+def _find_static_input(new: str, config: ArrayFiles, index: int) -> str:
     """Return the array in the new files if they have it, or else the one used in training."""
+    trained = config.inputs[index]
+    described = config.trained_fields
+    main = config.inputs[described["main_input"]]
+    shared_files = trained.partition(":")[0] == main.partition(":")[0]
+    n_axes = len(described["inputs"][index]["axes"])
     pattern, _, member = new.partition(":")
     path = DataSearchPath.resolve(os.curdir).find_file("the input", [pattern], key="inputs")
     with closing(open_array_file(base_folder(path) / list_matches(path)[0])) as file:
-        if member and file.has_array(member):
+        # One with more axes only shares the name, as ERA5's geopotential does with orography.
+        exists = member and file.has_array(member)
+        if exists and (shared_files or len(file.get_array(member).shape) == n_axes):
             return new
     pattern, colon, member = trained.partition(":")
-    path = DataSearchPath.resolve(root).find_file("the static input", [pattern], key="inputs")
+    path = DataSearchPath.resolve(config.root).find_file(
+        "the static input", [pattern], key="inputs"
+    )
     if len(list_matches(path)) > 1:  # each file may have had its own field
         return new
-    warn_user(f"{new} does not exist, so this static input is read from {path}")
+    warn_user(f"there is no static field {new}, so that input is read from {path}")
     return f"{path.absolute()}{colon}{member}"
 
 
@@ -237,8 +248,8 @@ def _check_fit(model: TrainedModel, source: str, array: ChannelArray, history: i
     shape = array.stack_history(np.empty((0, history, *array.shape))).shape[1:]
     fits = shape == spec.input_shape
     if takes_any_size and len(shape) == len(spec.input_shape):
-        # Only the normalization must fit: no mean, one for all channels, or one for each.
-        fits = len(array.steps.mean) in (0, 1, array.n_channels)
+        # Only the normalization must fit: no scale, one for all channels, or one for each.
+        fits = len(array.steps.std) in (0, 1, array.n_channels)
     if not fits or array.dtype.kind not in _ACCEPTED_KINDS[spec.input_dtype]:
         raise DataError(
             f"{source} is {array.dtype} of shape {(array.n_rows, *array.shape)}, and the run was "

@@ -10,7 +10,7 @@ import numpy as np
 from hpctrain.analysis.predict.array_inputs import ArrayInputs
 from hpctrain.data.arrays.axes import Axis, find_point_order, has_same_points, locate
 from hpctrain.data.arrays.fields import Field, decode_mask, name_variables
-from hpctrain.data.arrays.layout import Layout, find_axis_order, find_counterpart
+from hpctrain.data.arrays.layout import Layout, find_axis_order, find_counterpart, pair_axes
 from hpctrain.data.arrays.variable import as_list
 
 
@@ -95,11 +95,12 @@ class ArrayOutputs:
         inputs = zip(inspection.fields.inputs, inspection.series["inputs"], strict=True)
         for trained, series in sorted(inputs, key=lambda pair: pair[1] is not inspection.main):
             old = find_counterpart(target, trained.axes)
-            if old is None or len(trained.axes) != len(series.variable.shape):
-                continue
-            index = trained.axes.index(old)
             layout = series.variable.layouts[0]
-            new = layout.apply_to_axes(series.files.first_axes)[index]
+            pairs = pair_axes(layout.apply_to_axes(series.files.first_axes), trained.axes)
+            index = next((n for n, (_, other) in enumerate(pairs) if other is old), None)
+            if old is None or index is None:
+                continue
+            new = pairs[index][0]
             taken = layout.point_orders[index] if layout.point_orders else ()
             is_same = has_same_points(target, old) and not find_point_order(target, old)
             if is_same and new.length == length:

@@ -16,9 +16,11 @@ import numpy as np
 from hpctrain import __version__
 from hpctrain.analysis.predict.array_inputs import NO_CLASS, ArrayInputs
 from hpctrain.analysis.predict.array_outputs import ArrayOutputs
-from hpctrain.data.arrays.axes import Axis
+from hpctrain.data.arrays.auxiliary_coordinates import list_auxiliary, read_auxiliary
+from hpctrain.data.arrays.axes import Axis, has_same_points
 from hpctrain.data.arrays.formats import open_array_file
 from hpctrain.data.arrays.headers import read_descriptions
+from hpctrain.data.arrays.layout import find_counterpart
 from hpctrain.data.arrays.stored_array import import_reader
 from hpctrain.errors import UsageError, warn_user
 
@@ -30,6 +32,7 @@ _CHUNK_CACHE_BYTES = 1 << 20
 def write_netcdf(path: Path, inputs: ArrayInputs, batches: Iterator[np.ndarray]) -> None:
     """Write the predictions (B, ...) for all rows of the inputs, one batch at a time. Local."""
     netcdf = import_reader("netCDF4", "writing a .nc file")
+    _check_one_grid(inputs)
     first = next(batches)
     if first.dtype.kind == "c":
         raise UsageError("NetCDF cannot hold complex predictions; write a .npy file")
@@ -42,6 +45,18 @@ def write_netcdf(path: Path, inputs: ArrayInputs, batches: Iterator[np.ndarray])
         if not str(error).startswith("NetCDF"):
             raise
         raise OSError(errno.EIO, f"{error}; is the disk full?") from None
+
+
+def _check_one_grid(inputs: ArrayInputs) -> None:
+    files = inputs.inspection.main.files
+    file_of_axis = {axis: header.file for header in files.headers for axis in header.axes}
+    for axis, file in file_of_axis.items():
+        first = find_counterpart(axis, files.first_axes)
+        if first and axis.is_space and not has_same_points(axis, first):
+            raise UsageError(
+                f"{file} has {axis.describe()}, but {files.headers[0].file} has "
+                f"{first.describe()}. A .nc file holds one grid, so predict them separately"
+            )
 
 
 class _Writer:
@@ -101,7 +116,7 @@ class _Writer:
             name += "_"  # two variables have different coordinates of one name
         self._dimensions[name] = axis
         self._file.createDimension(name, axis.length)
-        if axis.values:
+        if axis.values and not axis.derived_from:
             values = np.array(axis.values, axis.dtype)
             variable = self._file.createVariable(name, values.dtype, (name,))
             variable.setncatts(axis.attributes)
@@ -113,7 +128,8 @@ class _Writer:
         chunks = [axis.length for axis in axes]
         *members, rows = self._row_dimensions
         main = self._inputs.inspection.main
-        place = min(main.files.row_axis_of_file[0] or 0, len(axes))
+        before_rows = main.files.first_axes[: main.files.row_axis_of_file[0] or 0]
+        place = sum(axis.name in dimensions for axis in before_rows)
         dimensions.insert(place, rows)
         rows_per_chunk = max(1, _CHUNK_VALUES // math.prod(chunks))
         chunks.insert(place, min(rows_per_chunk, self._dimensions[rows].length))
@@ -139,20 +155,16 @@ class _Writer:
             if (own.length, own.values) == (axis.length, axis.values)
         }
         with closing(open_array_file(main.files.headers[0].path)) as source:
-            for name in str(source.get_array(member).get_attribute("coordinates", "")).split():
-                place = posixpath.join(posixpath.dirname(member), name)
-                if not source.has_array(place) or name in self._file.variables:
+            for place, axes in list_auxiliary(source, member):
+                name = posixpath.basename(place)
+                if grid.isdisjoint(axes) or name in self._file.variables:
                     continue
-                dimensions = [posixpath.basename(axis) for axis in source.list_dimensions(place)]
-                if not dimensions or not grid.issuperset(dimensions):
-                    continue
-                array = source.get_array(place)
-                values = source.read_coordinate(place, array.shape)
-                if values is None:
+                values, dimensions = read_auxiliary(source, place, axes)
+                if values is None or not grid.issuperset(dimensions):
                     continue
                 copy = self._file.createVariable(name, values.dtype, dimensions)
-                copy.setncatts(read_descriptions(array))
-                copy[:] = values.reshape(array.shape)
+                copy.setncatts(read_descriptions(source.get_array(place)))
+                copy[:] = values.reshape(copy.shape)
                 for variable in self._variables:
                     if set(dimensions) <= set(variable.dimensions):
                         listed = getattr(variable, "coordinates", "").split()

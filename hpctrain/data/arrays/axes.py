@@ -45,6 +45,8 @@ class Axis:
     """The coordinate's numbers or labels, if there is one."""
     attributes: dict[str, str] = field(default_factory=dict)
     dtype: str = ""
+    derived_from: str = ""
+    """What `values` are, if the axis has no coordinate of its own."""
 
     @property
     def is_horizontal(self) -> bool:
@@ -65,7 +67,8 @@ class Axis:
     def describe(self) -> str:
         """Return a text such as "lat = 55, 50, ..., 0 (12 points)"."""
         shown = self.values if self.length <= 6 else (*self.values[:2], "...", *self.values[-1:])
-        return f"{self.name} = {', '.join(map(format_value, shown))} ({self.length:,} points)"
+        listed = ", ".join(map(format_value, shown))
+        return f"{self.derived_from or self.name} = {listed} ({self.length:,} points)"
 
 
 def format_value(value: float | str) -> str:
@@ -112,7 +115,8 @@ def locate(wanted: Axis, axis: Axis) -> np.ndarray:
     tolerance = _ROUNDING * (360 if is_longitude else np.abs(ascending).max())
     found = missing
     # The unshifted points come last, so that they win on a grid that has both 0 and 360.
-    for shift in (-360, 360, 0) if is_longitude else (0,):
+    shifts = (-360, 360, 0) if is_longitude else (0,)
+    for shift in shifts:
         points = np.array(wanted.values, float) + shift
         nearest = np.searchsorted(midpoints, points)
         found = np.where(np.abs(ascending[nearest] - points) <= tolerance, order[nearest], found)

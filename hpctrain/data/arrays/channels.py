@@ -155,7 +155,8 @@ class ChannelArray:
         values = values.astype(float_dtype(values.dtype), copy=False)
         # Whichever of the two lists is set has one entry for each channel.
         values_BCN = values.reshape(len(rows), len(steps.fill or steps.std), -1)
-        if steps.fill and (is_gap := np.isnan(values_BCN)).any():
+        if steps.fill and np.isnan(values_BCN.max()):  # the maximum is the fastest test
+            is_gap = np.isnan(values_BCN)
             np.copyto(values_BCN, np.array(steps.fill, values.dtype)[:, None], where=is_gap)
         if steps.std:
             values_BCN -= np.array(steps.mean, values.dtype)[:, None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import combinations
 
 import numpy as np
@@ -11,7 +11,13 @@ import numpy as np
 from hpctrain.data.arrays.axes import Axis, find_point_order, format_value, has_same_points, locate
 from hpctrain.data.arrays.fields import Field
 from hpctrain.data.arrays.headers import Header
-from hpctrain.data.arrays.layout import Layout, find_axis_order, find_counterpart, plan_layout
+from hpctrain.data.arrays.layout import (
+    Layout,
+    find_axis_order,
+    find_counterpart,
+    pair_axes,
+    plan_layout,
+)
 from hpctrain.data.arrays.unit_names import are_same_unit
 from hpctrain.data.arrays.variable import Variable, row_axes
 from hpctrain.errors import DataError
@@ -28,6 +34,26 @@ class VariableFiles:
     def first_axes(self) -> tuple[Axis, ...]:
         """The stored axes of a row of the first file."""
         return row_axes(self.headers[0], self.row_axis_of_file[0])
+
+    def borrow_grid(self, others: list[Header]) -> VariableFiles:
+        """Give maps without coordinates those of the input files that they belong to.
+
+        They are then reordered together with these files.
+        """
+        if len(others) != len(self.headers) or others is self.headers:
+            return self
+        headers = []
+        for header, other in zip(self.headers, others, strict=True):
+            axes = list(header.axes)
+            for index in range(1 - len(axes), 0):
+                lent = find_counterpart(axes[index], other.axes)
+                if not any(header.roles) and len(axes) > 2 and -index < len(other.axes):
+                    lent = other.axes[index]
+                fits = lent and lent.is_horizontal and lent.length == axes[index].length
+                if lent and fits and not axes[index].values:
+                    axes[index] = lent
+            headers.append(replace(header, axes=tuple(axes)))
+        return replace(self, headers=headers)
 
     def describe(self, axes: Sequence[Axis]) -> Field:
         """Return the description of the variable, with these axes."""
@@ -113,9 +139,8 @@ class CommonGrid:
             axes = row_axes(header, row_axis)
             if (row_axis, axes) not in layouts:
                 layout = layouts[row_axis, axes] = plan_layout(row_axis, axes, wanted.axes)
-                if len(axes) == len(wanted.axes):
-                    for axis, other in zip(layout.apply_to_axes(axes), wanted.axes, strict=True):
-                        self._compare_points(header.name, axis, source, other)
+                for axis, other in pair_axes(layout.apply_to_axes(axes), wanted.axes):
+                    self._compare_points(header.name, axis, source, other)
             variable.add_file(header, layouts[row_axis, axes])
             variable.implies_gaps |= header.implies_gaps
             variable.range_is_unpacked |= header.range_is_unpacked

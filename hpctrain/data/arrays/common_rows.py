@@ -29,6 +29,12 @@ class Series:
         pairs = zip(self.files.headers, self.files.row_axis_of_file, strict=True)
         return [_find_times(header, row_axis) for header, row_axis in pairs]
 
+    def join_times(self) -> Times:
+        """Return the times of all stored rows, in the first file's units and calendar."""
+        parts = [times for times in self.list_times() if times]
+        values = np.concatenate([times.convert_like(parts[0]) for times in parts])
+        return parts[0]._replace(values=values)
+
     def keep_order(self) -> Timeline:
         """Return the timeline of the rows as they are stored along the first axis."""
         pairs = zip(self.files.headers, self.files.row_axis_of_file, strict=True)
@@ -86,7 +92,7 @@ def order_forecast(split: list[Series], *, predicts: bool) -> None:
         if twin := next((s for s in split if s.timeline and s.name == series.name), None):
             series.timeline = twin.timeline
         elif all(parts):
-            times = join_times(parts, variable.rows)
+            times = series.join_times()
             series.timeline = sort_by_time(
                 times, variable.files, variable.rows, allows_overlap=predicts
             )
@@ -115,7 +121,7 @@ def follow_main_input(split: list[Series]) -> None:
         parts = series.list_times()
         if series.variable.repeats_row or not all(parts):
             continue
-        times = join_times(parts, series.variable.rows)
+        times = series.join_times()
         series.timeline = Timeline(times)
         if series is main or not main.timeline:
             continue
@@ -137,7 +143,7 @@ def describe_other_times(series: Series, main: Series) -> str:
         return ""
     own = series.timeline.times
     wanted = main.timeline.times
-    is_known = np.isfinite(own.convert(wanted.units) - wanted.values)
+    is_known = np.isfinite(own.convert_like(wanted) - wanted.values)
     differs = is_known & ~_are_equal(wanted, own)
     if not differs.any():
         return ""
@@ -153,6 +159,6 @@ def _are_equal(times: Times, other: Times) -> np.ndarray:
     """Return for each row whether the times agree within a hundredth of the shortest step."""
     steps = np.diff(np.unique(times.values))
     tolerance = 0.01 * steps.min() if len(steps) else 0
-    converted = other.convert(times.units)
+    converted = other.convert_like(times)
     is_equal: np.ndarray = np.isclose(converted, times.values, rtol=1e-12, atol=tolerance)
     return is_equal

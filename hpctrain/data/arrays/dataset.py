@@ -69,7 +69,8 @@ class OnDiskArrayDataset:
             raise DataError(
                 f"data.lead = {lead}{with_history} leaves no pair, because {arrays[0].name} has at "
                 f"most {self.pairs.lengths.max():,} consecutive row(s). Lower it, or give the "
-                "files a time coordinate that continues from each to the next"
+                "files a time coordinate that continues from each to the next. With data.align = "
+                "false, pairs may span the holes inside a file"
             )
 
     def __len__(self) -> int:

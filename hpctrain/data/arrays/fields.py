@@ -44,6 +44,8 @@ class Fields:
     row_role: str
     """The role of the axis that counts the samples."""
     time_step: TimeStep | None = None
+    main_input: int = 0
+    """The index of the input that defines the order of the rows."""
     unobserved: str = ""
     """The points of a target sample that never had a value, from `encode_mask`."""
 

@@ -67,6 +67,9 @@ class ArrayFile(ABC):
         if not self.has_array(name):
             return None
         array = self.get_array(name)
+        if array.stored_dtype == "S1" and array.shape[:-1] == shape != ():  # NetCDF-3's strings
+            rows = array.read_stored(...)
+            return np.array([os.fsdecode(row.tobytes().rstrip(b"\0 ")) for row in rows])
         if array.shape != shape or array.stored_dtype.kind not in "iufOSTU":
             return None
         if array.stored_dtype.kind not in "iuf":
@@ -145,14 +148,16 @@ class _Hdf5File(ArrayFile):
         if chunks or dataset.is_virtual:
             read = partial(hdf5.read_by_chunk, dataset, chunks[0] if chunks else 1)
         attributes = hdf5.Attributes(dataset)
-        is_netcdf = "DIMENSION_LIST" in attributes
+        is_netcdf = "DIMENSION_LIST" in attributes and (
+            self.path.suffix in (".nc", ".nc4") or "_NCProperties" in self._content.attrs
+        )
         return StoredArray(label, dataset.shape, dataset.dtype, read, attributes, chunks, is_netcdf)
 
     def _read_coordinate(self, name: str, shape: tuple[int, ...]) -> np.ndarray | None:
         dataset = self._find(name)
-        if dataset is None or dataset.shape != shape:
+        if dataset is None:
             return None
-        values = hdf5.read_plain_numbers(dataset)
+        values = hdf5.read_plain_numbers(dataset) if dataset.shape == shape else None
         if values is None:
             return super()._read_coordinate(name, shape)
         # NetCDF-4 stores a dimension without a coordinate as an array of zeros, and marks that

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.data.arrays.auxiliary_coordinates import read_grid_lines, read_ids
 from hpctrain.data.arrays.axes import TIME, TRAJECTORY, Axis, find_role
 from hpctrain.data.arrays.formats import ArrayFile, explain_read_errors, open_array_file
 from hpctrain.data.arrays.stored_array import StoredArray
@@ -116,6 +117,8 @@ class _HeaderReader:
             if first and index == 0 and not first.axes[0].is_space:
                 is_skipped = self._roles.get(place) == first.roles[0]
             axes.append(self._read_axis(file, place, length, reads_values=not is_skipped))
+            if axes[-1].is_space and not axes[-1].values and "coordinates" in array.attributes:
+                axes[-1] = self._derive_coordinate(file, member, axes[-1])
         if array.get_attribute("sample_varying"):  # as The Well declares its trajectories
             axes[0] = Axis(array.shape[0], TRAJECTORY, TRAJECTORY)
         header = Header(
@@ -138,6 +141,22 @@ class _HeaderReader:
             _add_times(header, file, places, group)
         self._first_headers.setdefault(member, header)
         return header
+
+    def _derive_coordinate(self, file: ArrayFile, member: str, axis: Axis) -> Axis:
+        key: object = (member, axis)
+        if axis.length > _MAX_COORDINATE:
+            return axis
+        if not axis.is_horizontal:
+            found = read_ids(file, member, axis.name)
+            key = (axis, found[1].tobytes() if found else None)
+        elif key not in self._axes:
+            # These coordinates are as large as a field, so only a pattern's first file is read.
+            found = read_grid_lines(file, member, axis.name, axis.role)
+        if key not in self._axes:
+            if found:
+                axis = replace(axis, derived_from=found[0], values=tuple(found[1].tolist()))
+            self._axes[key] = axis
+        return self._axes[key]
 
     def _read_axis(self, file: ArrayFile, place: str, length: int, *, reads_values: bool) -> Axis:
         name = posixpath.basename(place)
@@ -195,7 +214,9 @@ def _add_times(header: Header, file: ArrayFile, places: list[str], group: str) -
             # A forecast's "valid_time" takes precedence over "time", which is then its start.
             header.times = read_first(present[::-1], ()) or read_first(present[::-1], (1,))
         else:
-            header.axes = (replace(first, role=TIME), *header.axes[1:])
+            header.axes = (Axis(first.length, posixpath.basename(along[0]), TIME), *header.axes[1:])
+    if header.times:
+        header.times = header.times.decode_digits()
 
 
 def _name_axes(file: ArrayFile, place: str) -> list[str]:

@@ -98,7 +98,7 @@ class _Aligner:
         self._fields = _read_trained_fields(config)
         inputs = [headers[name] for name in as_list(names["inputs"])]
         if self._fields:
-            self._main = [variable.is_static for variable in self._fields.inputs].index(False)
+            self._main = self._fields.main_input
             grid = self._fields.inputs[self._main].axes
             self._row_axis = RowAxis(self._fields.row_role, grid, config.lead > 0)
         else:
@@ -117,7 +117,7 @@ class _Aligner:
     def _align_split(self, prefix: str) -> Fields:
         """Align the inputs and targets of the training set, or with "test_" the validation set."""
         trained = self._fields
-        fields = trained or Fields([], [], self._row_axis.role)
+        fields = trained or Fields([], [], self._row_axis.role, main_input=self._main)
         for side, described in (("inputs", fields.inputs), ("targets", fields.targets)):
             key = prefix + side
             names = self._names.get(key, [])
@@ -137,6 +137,7 @@ class _Aligner:
                 was_static = described_input.is_static if trained else None
                 common_rows.repeat_static_input(series, main, was_static=was_static)
                 fields.inputs[index] = replace(described_input, is_static=series.variable.is_static)
+        self._warn_of_bare_targets(main, targets)
         self._order_rows([main, *(series for series in inputs + targets if series is not main)])
         if not trained:
             fields.time_step = _measure_time_step(main, targets)
@@ -157,7 +158,22 @@ class _Aligner:
             if lacks_rows:
                 return VariableFiles(headers, [None] * len(headers))
         found = [self._row_axis.find(header, may_be_static=may_be_static) for header in headers]
-        return VariableFiles(headers, found)
+        files = VariableFiles(headers, found)
+        if may_be_static and (None in found or (len(headers), headers[0].axes[0].length) == (1, 1)):
+            return files  # a static field may come from the training set, whatever the input is
+        main = as_list(self._names[key.replace("targets", "inputs")])[self._main]
+        return files.borrow_grid(self._headers[main])
+
+    def _warn_of_bare_targets(self, main: Series, targets: list[Series]) -> None:
+        is_reordered = any(own.axis_order or own.point_orders for own in main.variable.layouts)
+        for series in targets:
+            axes = series.files.first_axes
+            if is_reordered and len(axes) > 1 and not any(axis.role for axis in axes):
+                self._warnings["bare"] = (
+                    f"files of {main.name} are put in order by their coordinates, but "
+                    f"{series.name} has none, and stays as it is. If each target has the order of "
+                    "its own input, set data.align = false"
+                )
 
     def _order_rows(self, split: list[Series]) -> None:
         """Give all variables the rows of the first."""
@@ -213,15 +229,17 @@ def _measure_time_step(main: Series, targets: list[Series]) -> TimeStep | None:
     step = main.timeline.measure_step()
     if step and targets and targets[0].timeline:
         with suppress(BackendError):  # `_order_rows` has warned
-            shifts = targets[0].timeline.times.convert(step.units) - main.timeline.times.values
-            shift = round(float(np.nan_to_num(np.median(shifts))) / step.length, 9)
+            times = main.timeline.times
+            shift = float(np.median(targets[0].timeline.times.convert_like(times) - times.values))
+            shift = shift if abs(shift) > 1e-6 * step.length else 0  # rounding, or NaN
             return replace(step, target_shift=shift)
     return step
 
 
 def _add_timeline_warnings(warnings: dict[str, str], split: list[Series]) -> None:
     for series in split:
-        for subject, text in series.timeline.warnings.items() if series.timeline else ():
+        found = series.timeline.warnings if series.timeline else {}
+        for subject, text in found.items():
             warnings.setdefault(subject, f"{series.name}: {text}")
 
 

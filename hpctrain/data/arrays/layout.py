@@ -61,11 +61,16 @@ def find_counterpart(axis: Axis, others: Sequence[Axis]) -> Axis | None:
     return max(candidates, key=lambda other: other.name == axis.name, default=None)
 
 
+def pair_axes(axes: Sequence[Axis], others: Sequence[Axis]) -> list[tuple[Axis, Axis]]:
+    """Pair ordered axes by position, or by role if their numbers differ. A lone one gets itself."""
+    if len(axes) == len(others):
+        return list(zip(axes, others, strict=True))
+    return [(axis, find_counterpart(axis, others) or axis) for axis in axes]
+
+
 def plan_layout(row_axis: int | None, axes: Sequence[Axis], wanted: Sequence[Axis]) -> Layout:
     """Return the layout that brings a row with these `axes` closest to the `wanted` ones."""
-    if len(axes) != len(wanted):
-        return Layout(row_axis)
     order = find_axis_order(axes, wanted)
-    points = tuple(find_point_order(axes[n], axis) for n, axis in zip(order, wanted, strict=True))
+    points = tuple(find_point_order(*pair) for pair in pair_axes([axes[n] for n in order], wanted))
     is_transposed = order != sorted(order)
     return Layout(row_axis, tuple(order) if is_transposed else (), points if any(points) else ())

@@ -68,6 +68,10 @@ def plan_inputs(
         return None
     measured = _measure(train, rows)
     steps = train.steps
+    if not config.standardize and not measured.n_gaps and splits[-1].n_channels != train.n_channels:
+        # Validation has another resolution, so one mean must fill any gaps that occur later.
+        n_means = len(config.mean) or 1
+        measured = measured._replace(mean=[float(np.mean(measured.mean))] * n_means)
     steps.mean = _given_or_measured(config, "mean", measured.mean)
     if config.standardize:
         steps.std = _given_or_measured(config, "std", measured.std)

@@ -70,11 +70,11 @@ class RowAxis:
 def find_main_input(inputs: Sequence[list[Header]]) -> int:
     """Return the index of an input that is certainly not static. It defines the samples."""
 
-    def rank(index: int) -> tuple[bool, bool, int, bool]:
+    def rank(index: int) -> tuple[int, ...]:
         files = inputs[index]
         axes = files[0].axes
         has_times = any(axis.role == TIME and axis.length * len(files) > 1 for axis in axes)
-        return has_times, len(files) > 1, len(axes), axes[0].length > 1
+        return (1,) if has_times else (0, len(files) > 1, len(axes), axes[0].length > 1)
 
     return max(range(len(inputs)), key=rank)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from pydantic import TypeAdapter
@@ -18,11 +18,13 @@ from hpctrain.data.arrays.inspection import NOT_ALIGNED, Inspection, inspect_var
 from hpctrain.data.arrays.joined_array import OpenFiles
 from hpctrain.data.arrays.statistics import sample_input_rows
 from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_lengths
-from hpctrain.data.config import ArrayFiles
 from hpctrain.data.loading.validation_split import ComputedRows, Rows, split_rows
 from hpctrain.data.sources.custom_dataset import infer_spec, wrap_datasets
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
+
+if TYPE_CHECKING:
+    from hpctrain.data.config import ArrayFiles
 
 _READ_OVERHEAD_BYTES = 8 << 10
 """The fixed cost of one read, as the bytes that could be decompressed in that time."""
@@ -75,6 +77,8 @@ def open_array_datasets(
     """
     names = _names_by_key(inputs, targets, test_inputs, test_targets)
     if reading is None:
+        from hpctrain.data.config import ArrayFiles  # that module imports this one
+
         reading = describe_arrays(ArrayFiles.model_validate({"root": root, **names}))
     return _open_datasets(root, names, TypeAdapter(_Reading).validate_python(reading))
 
@@ -255,6 +259,13 @@ def _plan_side(
     if is_target and not config.trained_fields:
         is_unobserved = gaps.find_unobserved_points(training, validation, measured)
         survey.inspection.fields.unobserved = encode_mask(is_unobserved)
+    n_passing_gaps = measured.n_gaps - len(rows) * int((~measured.is_observed).sum())
+    if is_target and config.predict_change and n_passing_gaps > 0.01 * measured.n_values:
+        survey.inspection.warnings["change"] = (
+            f"{n_passing_gaps / measured.n_values:.0%} of the changes are unknown because of "
+            "passing gaps. A point whose last value is missing gets no forecast and does not count "
+            "in rmse; remove data.predict_change to forecast such points too"
+        )
     if measured.n_gaps:
         share = 100 * measured.n_gaps / measured.n_values
         side = "targets" if is_target else "inputs"

@@ -147,7 +147,14 @@ class StoredArray:
         if np.size(self.get_attribute("valid_range")) == 2:
             bounds = list(np.ravel(self.get_attribute("valid_range")))
         are_numbers = all(isinstance(bound, int | float | np.number) for bound in bounds)
-        if not are_numbers or self.stored_dtype.kind not in "iuf":
+        # Images and classes have no unit, and often use a value outside the range, such as 0.
+        may_be_codes = self.stored_dtype.itemsize == 1 or "flag_values" in self.attributes
+        has_unit = self.is_packed or str(self.get_attribute("units", "")) not in ("", "1")
+        if (
+            not are_numbers
+            or self.stored_dtype.kind not in "iuf"
+            or (may_be_codes and not has_unit)
+        ):
             return None
         low, high = (self._apply_sign(np.array(bound))[()] for bound in bounds)
         if self.stored_dtype.kind == "f":  # a float32 value may have been rounded past its bound
@@ -202,8 +209,10 @@ class StoredArray:
         stored = np.require(stored, stored.dtype.newbyteorder("="), ["C_CONTIGUOUS", "WRITEABLE"])
         values = self._unpack(stored)
         gaps = [stored == fill_value for fill_value in self._fill_numbers]
-        if implied_gaps and self._default_fill_value is not None:
-            gaps.append(stored == self._default_fill_value)
+        default = self._default_fill_value if implied_gaps else None
+        # Finding the maximum is faster than comparing, and rules out the default of floats.
+        if default is not None and not stored.max(initial=0) < default:
+            gaps.append(stored == default)
         if implied_gaps and self.valid_range:
             gaps.append(self._is_outside(self._apply_sign(stored)))
             if range_is_unpacked and self.is_packed:

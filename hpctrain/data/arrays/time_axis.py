@@ -14,6 +14,7 @@ from hpctrain.data.arrays.stored_array import import_reader
 from hpctrain.errors import BackendError
 
 _UNDECODABLE = (ValueError, OverflowError, TypeError)
+_DATE_PARTS = ("year", "month", "day", "hour", "minute", "second", "microsecond")
 _STEP_TOLERANCE = 0.2
 """The fraction by which time steps may differ, as months of 28 and 31 days do."""
 
@@ -42,13 +43,42 @@ class Times(NamedTuple):
                 return (self.values * unit_s + offset_s) / new_unit_s
         return np.full(len(self.values), np.nan)
 
+    def convert_like(self, other: Times) -> np.ndarray:
+        """Return the values in another coordinate's units and calendar, or NaN."""
+        if self.calendar == other.calendar or not (self.has_dates and other.has_dates):
+            return self.convert(other.units)
+        with suppress(*_UNDECODABLE):
+            origin, unit_s = _parse_units(other.units, other.calendar)
+            dates = [
+                origin.replace(**{part: getattr(date, part) for part in _DATE_PARTS})
+                for date in self.to_dates()
+            ]
+            return np.array([(date - origin).total_seconds() / unit_s for date in dates])
+        return np.full(len(self.values), np.nan)
+
+    def decode_digits(self) -> Times:
+        """Turn dates that are written as numbers, like 20011231, into days. Other times stay."""
+        has_eight_digits = ((self.values > 1e7) & (self.values < 3e7)).all()
+        if has_eight_digits and re.search("^$|yyyymmdd|%y%m%d", self.units.lower()):
+            texts = [
+                f"{n // 10000}-{n // 100 % 100:02}-{n % 100:02}" for n in map(int, self.values)
+            ]
+            with suppress(ValueError):
+                days = np.array(texts, "datetime64[D]").astype(float) + self.values % 1
+                return Times(days, "days since 1970-01-01", "proleptic_gregorian")
+        return self
+
+    def in_seconds(self) -> Times:
+        """Return dates as seconds, rounded so that sums of fractional days become exact."""
+        units = re.sub(r"^\w+", "seconds", self.units)
+        return self._replace(values=self.convert(units).round(3), units=units)
+
     def to_dates(self) -> Any:
         """Return an array of cftime's dates."""
-        units = re.sub(r"^\w+", "seconds", self.units)
-        seconds = self.convert(units)
+        seconds, units, calendar = self.in_seconds()
         if not np.isfinite(seconds).all():
             raise ValueError(f'the times in "{self.units}" are not dates')
-        return _import_cftime(units).num2date(seconds.round(3), units, self.calendar)
+        return _import_cftime(units).num2date(seconds, units, calendar)
 
     def format(self, row: int) -> str:
         """Return one time as a date, or else as a number with its units."""
@@ -73,7 +103,7 @@ class TimeStep:
     examples: tuple[float, ...]
     """The first times of the series, which show whether it counts calendar months."""
     target_shift: float = 0
-    """The number of steps by which a row of the targets is later than that row of the inputs."""
+    """The time by which a row of the targets is later than that row of the inputs."""
 
     def length_in(self, units: str) -> float:
         """Return the length in the units of another time coordinate, or NaN if it is unknown."""
@@ -84,14 +114,28 @@ class TimeStep:
         """Return each time (N,) plus its number of `steps` (N,), by the calendar for months."""
         later: np.ndarray = times.values + steps * self.length_in(times.units)
         months = self._count_months()
-        rows = np.flatnonzero((steps != 0) & (np.abs(steps - steps.round()) < _STEP_TOLERANCE))
-        if months and np.isfinite(later).all():
-            origin, unit_s = _parse_units(times.units, times.calendar)
-            dates = times._replace(values=times.values[rows]).to_dates()
-            for row, date in zip(rows, dates, strict=True):
-                moved = self._add_months(date, months * round(steps[row]))
-                later[row] = (moved - origin).total_seconds() / unit_s
-        return later
+        return self._move(times, months * steps) if months and np.isfinite(later).all() else later
+
+    def shift_to_targets(self, times: Times) -> Times:
+        """Return the times of the targets that lie in the same rows as inputs of these times."""
+        later = times.values + self.target_shift * self.length_in(times.units) / self.length
+        if self._count_months() and np.isfinite(later).all():
+            days = self.target_shift * _parse_units(self.units, self.calendar)[1] / 86400
+            months = days / (30 if self.calendar == "360_day" else 365.25 / 12)
+            if round(months) and abs(months - round(months)) < _STEP_TOLERANCE:
+                later = self._move(times, np.full(len(later), round(months)))
+        times = times._replace(values=later)
+        return times.in_seconds() if times.has_dates and (later % 1).any() else times
+
+    def _move(self, times: Times, months: np.ndarray) -> np.ndarray:
+        origin, unit_s = _parse_units(times.units, times.calendar)
+        moved: np.ndarray = times.values.copy()
+        rows = np.flatnonzero(months)
+        for row, date in zip(rows, times._replace(values=moved[rows]).to_dates(), strict=True):
+            moved[row] = (
+                self._add_months(date, int(months[row])) - origin
+            ).total_seconds() / unit_s
+        return moved
 
     def _example_dates(self) -> Any:
         return Times(np.array(self.examples), self.units, self.calendar).to_dates()

@@ -166,7 +166,8 @@ def _find_interruptions(timeline: Timeline, files: Sequence[str], file_N: np.nda
         is_hole = steps > _MIN_HOLE_STEPS * usual
         is_odd = ~is_one_step(steps, usual) & ~is_hole
         n_lone_rows = (is_hole[1:] & is_hole[:-1]).sum()
-        if is_odd.sum() + n_lone_rows > _MAX_IRREGULAR_SHARE * len(steps):
+        is_uneven = is_odd.sum() + n_lone_rows > _MAX_IRREGULAR_SHARE * len(steps)
+        if is_uneven or _skips_weekends(steps / usual):
             is_odd |= is_hole
             found = _find_breaks(times.values[start:stop], _find_changes(file_N[start:stop]))
         else:
@@ -194,6 +195,11 @@ def _find_interruptions(timeline: Timeline, files: Sequence[str], file_N: np.nda
             f"are read as {len(starts) + 1:,} ensemble members. No pair spans two of them, and the "
             "last pairs are those of the last member"
         )
+
+
+def _skips_weekends(steps: np.ndarray) -> bool:
+    """Return True for a series of working days, whose rows are meant to follow each other."""
+    return (steps == 3).sum() > 2 and len(np.unique(steps.cumsum() % 7)) == 5
 
 
 def _find_breaks(values: np.ndarray, starts: list[int]) -> list[int]:

@@ -108,11 +108,30 @@ def test_valid_times_continue_the_calendar_even_from_one_row(freq):
         assert predict_netcdf("b.nc").time.values == series.time.values[row + 2]
 
 
-def test_targets_that_the_user_shifted_get_their_own_times():
-    make_series()[:-3].to_netcdf("a.nc")
-    make_series()[3:].to_netcdf("y.nc")
+@pytest.mark.parametrize(("freq", "ahead", "stride"), [("D", 3, 1), ("MS", 12, 1), ("8h", 1, 3)])
+def test_targets_that_the_user_shifted_get_their_own_times(freq, ahead, stride):
+    series = make_series(60, freq=freq)
+    series[:-ahead:stride].to_netcdf("a.nc")
+    series[ahead::stride].to_netcdf("y.nc")
     train({"inputs": "a.nc:v", "targets": "y.nc:v"}, UNET, steps=1)
-    assert np.array_equal(predict_netcdf().time, make_series().time[3:])
+    assert np.array_equal(predict_netcdf().time, series.time[ahead::stride])
+
+
+def test_a_further_axis_of_length_one_and_a_namesake_of_the_static_field_change_nothing():
+    series = make_series(noise=30)
+    series.to_netcdf("a.nc")
+    series[0].rename("z").to_netcdf("z.nc")
+    train(forecast_of(inputs=["a.nc:v", "z.nc:z"]), UNET)
+    series[:, ::-1].expand_dims(height=[2]).to_dataset().assign(z=-series).to_netcdf("b.nc")
+    assert predict_netcdf("b.nc").v[:, ::-1].equals(predict_netcdf().v)
+
+
+def test_a_custom_model_takes_another_resolution_although_netcdf_implies_gaps():
+    encoding = {"v": {"_FillValue": None}}
+    make_series()[:, 0].to_netcdf("a.nc", encoding=encoding)
+    make_series()[:, 0, :3].to_netcdf("b.nc", encoding=encoding)
+    train({"inputs": "a.nc:v", "targets": "a.nc:v"}, {"kind": "torch.nn:PReLU"})
+    assert hpctrain.predict("run", "b.nc").shape == (20, 3)
 
 
 def test_predict_names_the_rows_without_a_history_and_keeps_members_apart(capsys):
@@ -163,6 +182,17 @@ def test_a_resume_is_bitwise_even_if_the_files_were_saved_in_another_order():
     train(forecast_of(**BOTH), UNET, steps=2)
     series[::-1, ::-1].T.to_netcdf("a.nc")
     train(forecast_of(**BOTH), UNET)
+    assert have_equal_weights("run", "whole")
+
+
+def test_a_resume_keeps_the_input_that_orders_the_rows():
+    series = make_series(noise=30)
+    series.to_netcdf("a.nc")
+    series[:9].to_netcdf("uJan.nc")
+    series[9:].to_netcdf("uFeb.nc")
+    data = {"inputs": ["a.nc:v", "u*.nc:v"], "targets": "a.nc:v"}
+    for out, steps in (("whole", 4), ("run", 2), ("run", 4)):
+        train(data, UNET, out=out, steps=steps)
     assert have_equal_weights("run", "whole")
 
 

@@ -97,6 +97,47 @@ def test_months_are_regular_and_an_irregular_series_is_paired_by_row():
     assert "from 1 days to 7 days" in warning
 
 
+def test_working_days_and_dates_written_as_numbers_have_no_holes():
+    make_series(freq="B").to_netcdf("a.nc")
+    assert read_pairs()[0] == consecutive((0, 20))
+    months = make_series(freq="MS")
+    months.assign_coords(time=months.time.dt.strftime("%Y%m%d").astype(int)).to_netcdf("a.nc")
+    assert read_pairs() == (consecutive((0, 20)), [])
+
+
+def test_the_same_dates_in_two_calendars_agree():
+    encoding = {"time": {"units": "days since 1850-01-01"}}
+    make_series().convert_calendar("noleap").to_netcdf("x.nc", encoding=encoding)
+    make_series().to_netcdf("y.nc")
+    assert not read_samples(inputs="x.nc:v", targets="y.nc:v")[2]
+
+
+def test_targets_without_coordinates_turn_with_their_input_files():
+    for number, part in enumerate([make_series()[:10], make_series()[10:, ::-1]]):
+        part.to_netcdf(f"x{number}.nc")
+        np.save(f"y{number}.npy", part)
+    assert np.array_equal(*read_samples(inputs="x*.nc:v", targets="y*.npy")[0])
+    np.save("all.npy", make_series())
+    assert "all.npy has none" in read_samples(inputs="x*.nc:v", targets="all.npy")[2][0]
+
+
+@pytest.mark.parametrize("form", ["NETCDF4", "NETCDF3_CLASSIC"])
+def test_curved_grids_and_named_stations_are_put_in_order(form):
+    series = make_series()
+    curved = series.assign_coords(nav_lat=series.lat + series.lon / 100).drop_vars(["lat", "lon"])
+    curved.nav_lat.attrs = {}
+    stations = series[:, 0].drop_vars(["lat", "lon"]).rename(lon="station")
+    names = ("station", ["Oslo", "Rome", "Bern", "Nuuk"])
+    for fields in (
+        curved.rename(lat="y", lon="x"),
+        stations.assign_coords(station=names),
+        stations.assign_coords(town=names),
+    ):
+        fields.to_netcdf("x.nc", format=form)
+        fields[:, ::-1].to_netcdf("y.nc", format=form)
+        assert np.array_equal(*read_samples(inputs="x.nc:v", targets="y.nc:v")[0])
+
+
 def test_a_repeated_time_keeps_the_stored_order():
     series = make_series()
     series.assign_coords(time=np.tile(series.time[:10], 2)).to_netcdf("a.nc")
@@ -246,7 +287,12 @@ def write_and_read(stored, attributes, form="NETCDF4", **keys):
         (np.int16([5, 90, 250]), {"scale_factor": 0.1, "valid_range": np.int16([0, 100])}),
         (
             np.int8([0, -9, -2]),
-            {"_Unsigned": "true", "valid_max": np.int8(-6), "missing_value": np.int8(9)},
+            {
+                "_Unsigned": "true",
+                "units": "%",
+                "valid_max": np.int8(-6),
+                "missing_value": np.int8(9),
+            },
         ),
     ],
 )
@@ -262,6 +308,7 @@ def test_values_that_netcdf4_masks_are_gaps(stored, attributes, form):
     ("stored", "attributes", "task"),
     [
         (np.uint8([0, 7, 255]), {}, "regression"),
+        (np.uint8([0, 7, 255]), {"valid_min": np.uint8(1)}, "regression"),
         (np.int8([0, -127, -1]), {"valid_range": np.int8([0, -1])}, "regression"),
         (np.int16([0, 1, 2]), {"valid_range": np.int16([1, 2])}, "classification"),
         (np.int16([50, 900, 10000]), {"scale_factor": 0.01, "valid_range": [0.0, 100.0]}, None),
