@@ -51,6 +51,9 @@ def config(
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
         tree = loaded.run.model_dump(exclude_none=True, exclude=None if named else {"name"})
+        # This default follows the optimizer, which the user may change in the copy.
+        if "gives" not in loaded.run.exchange.model_fields_set:
+            tree["exchange"].pop("gives", None)
         print_escaped(dict_to_toml(with_printed_spelling(tree)), end="")
         return
     rows = list(loaded.iter_values_with_sources())

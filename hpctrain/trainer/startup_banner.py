@@ -18,7 +18,10 @@ from hpctrain.control.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
-from hpctrain.exchange.topk.momentum_warning import describe_unreachable_momentum
+from hpctrain.exchange.topk.momentum_warning import (
+    describe_coupled_decay,
+    describe_unreachable_momentum,
+)
 from hpctrain.models.training_modes import describe_modes
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
@@ -158,6 +161,8 @@ def _list_method_cautions(run: Run, ctx: TrainingContext) -> list[str]:
         param_groups += optimizer.param_groups
     if text := describe_unreachable_momentum(ctx.exchange, param_groups):
         cautions.append(text)
+    if text := describe_coupled_decay(ctx.exchange, ctx.optimizer.list_torch_optimizers()):
+        cautions.append(text)
     if run.train.dtype == "float64" and find_complex_tensors(ctx.flat.module):
         cautions.append(
             "safetensors has no complex128, so the model's files hold such tensors as pairs of "
@@ -186,8 +191,8 @@ def _describe_placement(ctx: TrainingContext, cores: CpuAffinity) -> str:
     if ctx.device.type == "cpu":
         threads = torch.get_num_threads()
         placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
-    if cores.idle_cores_warning:
-        placement += f"; {cores.idle_cores_warning}"
+    if cores.binding_warning:
+        placement += f"; {cores.binding_warning}"
     return placement
 
 

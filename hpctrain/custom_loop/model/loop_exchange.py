@@ -26,7 +26,10 @@ from hpctrain.exchange.base import Exchange, adopt_exchange, has_residual
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
-from hpctrain.exchange.topk.momentum_warning import describe_unreachable_momentum
+from hpctrain.exchange.topk.momentum_warning import (
+    describe_coupled_decay,
+    describe_unreachable_momentum,
+)
 from hpctrain.optimizer.first_moment import FirstMoment, find_first_moments
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -147,6 +150,8 @@ class LoopExchange:
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
+        self._finds_tables = True
+        """False if the run began without that part of the rule for Adam."""
         self._may_use_adam_rule = not config.exact
         """Whether top-k may correct Adam's momentum for the gradient entries that it delays.
 
@@ -273,8 +278,13 @@ class LoopExchange:
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self.exchange.adam_rule is not None
+            if self.exchange.adam_rule and not self._finds_tables:
+                self.exchange.adam_rule.table_finder = None
             rank_in_job = self._scopes.rank if self._scopes else self.comm.rank
             self._checks_momentum = rank_in_job == 0
+            decay = describe_coupled_decay(self.exchange, self._update_hooks.given)
+            if decay and prints and rank_in_job == 0:
+                warn_user(f"warning: {decay}")
         self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
             if caution := self._config.caution(flat.shapes):
@@ -442,4 +452,5 @@ class LoopExchange:
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self.exchange.adam_rule is not None
+        self._finds_tables = bool(state.counters.get("finds_tables"))
         self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

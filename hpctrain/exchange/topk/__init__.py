@@ -31,6 +31,7 @@ GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
     slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
     group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change for Adam
+    lookup_tables.py              which parameters that rule treats as lookup tables
     dense_sums_gpu.py             the sums over NCCL
     update_writer.py              applies the received elements
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping

@@ -4,7 +4,7 @@ This rule is hpctrain's own. With s the summed sparse gradient that all nodes re
 
 1. Every selection ranks |residual_ij| / sqrt(R_i C_j / mean(R)), much as Adam will weigh it. R and
    C are running means of s² over a matrix's rows and columns, as in Adafactor (Shazeer, Stern 2018,
-   arXiv 1804.04235). All nodes know them without a message.
+   arXiv 1804.04235). All nodes know them without a message. In a lookup table, R has a floor.
 2. An element that stayed in the residual is a sum of old gradients, of which momentum would
    already have applied a share q (`_overdue_shares`). To catch up, q s is added to Adam's first
    moment for one step.
@@ -28,6 +28,7 @@ from hpctrain.compress.kernel_threads import map_over_items
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.exchange.topk.lookup_tables import LookupTableFinder
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.params.dtensor import local_shard
 from hpctrain.params.flat import FlatModel
@@ -37,6 +38,13 @@ RESIDUAL_DECAY = 0.97
 _SQUARES_DECAY = 0.99
 _MIN_SQUARE = 1e-16
 """The square of Adam's usual eps. It bounds the weight of a row whose gradients were all zero."""
+_TABLE_FLOOR = 0.25
+"""The least R of a lookup table's row, relative to the mean. Rare rows would otherwise take the
+place of all other gradients. An output layer needs its rare rows, so it has no floor.
+"""
+_MIN_SENT_PER_ROW = 0.2
+"""Elements per step. A running mean over 100 steps then rests on 20 from each node."""
+_MIN_STARVED_SHARE = 0.25
 _MAX_SQUARE = 1e30
 """Keeps the running means finite if the square of a finite gradient overflows."""
 
@@ -73,14 +81,18 @@ class AdamRule:
     Args:
         flat: The model.
         positions: The ascending indices of the parameters that top-k may compress.
+        density: The configured fraction of the elements that a node sends.
 
     Attributes:
         squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
             a rollback needs only the old one.
+        tables: The positions of the lookup tables, which take effect with the next `set_squares`.
+        table_finder: None in a run that began before tables were treated differently.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
     """
 
-    def __init__(self, flat: FlatModel, positions: Sequence[int]) -> None:
+    def __init__(self, flat: FlatModel, positions: Sequence[int], density: float = 1.0) -> None:
+        self._density = density
         self._flat = flat
         self._matrices: dict[int, _Matrix] = {}
         table = []
@@ -99,6 +111,8 @@ class AdamRule:
         self._matrices_4M = np.array(table, np.int64).T.copy()
         self._factors_F = flat.grads_P.new_empty(n_factors)
         self._received: dict[int, _Received] = {}
+        self.tables: Sequence[int] = ()
+        self.table_finder: LookupTableFinder | None = LookupTableFinder(flat, positions)
         self.loss_scale = 1.0
         self.set_squares(torch.zeros_like(self._factors_F))
 
@@ -112,11 +126,29 @@ class AdamRule:
         self.squares_F = squares_F
         self._earlier_squares_F = squares_F
         """The running means without the last step's contribution."""
+        if self.tables and self._has_starved_tables():
+            self._factors_F.fill_(1.0)
+            return
         floored_F = squares_F + _MIN_SQUARE
-        for matrix in self._matrices.values():
+        for position, matrix in self._matrices.items():
             rows_R = floored_F[matrix.rows]
             rows_R /= rows_R.mean()
+            if position in self.tables:
+                rows_R.clamp_(min=_TABLE_FLOOR)
         torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
+
+    def _has_starved_tables(self) -> bool:
+        """Return True if much of the model lies in tables whose rows are hardly ever received.
+
+        The running means are then mostly noise, and an unweighted selection trains better.
+        """
+        total = starved = 0
+        for position, matrix in self._matrices.items():
+            size = matrix.height * matrix.width
+            total += size
+            if position in self.tables and self._density * matrix.width < _MIN_SENT_PER_ROW:
+                starved += size
+        return starved >= _MIN_STARVED_SHARE * total
 
     def scale_last_sum(self, factor: float) -> None:
         """Recompute the running means as if the last gradient had been multiplied by `factor`.

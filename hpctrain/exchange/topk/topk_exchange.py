@@ -42,6 +42,7 @@ from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_erro
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gradient_shards import KINDS, TopkGradientShards
 from hpctrain.exchange.topk.group_routing import GroupRouting
+from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
@@ -151,7 +152,8 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
-        self._rollback_squares_F: torch.Tensor | None = None
+        self._rollback_rule: tuple[torch.Tensor, Sequence[int]] | None = None
+        """Likewise the running means and the lookup tables of `adam_rule`."""
         selects_on_cpu = self._groups.count > 1 and context.on_host
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
 
@@ -232,7 +234,7 @@ class TopkExchange(Exchange):
             return
         if not positions:  # nothing is compressed, and the optimizer is not Adam
             return
-        self.adam_rule = AdamRule(self._flat, compressed)
+        self.adam_rule = AdamRule(self._flat, compressed, config.density)
         if self.selects:
             self.algorithm += _ADAM_RULE_NOTE
 
@@ -355,7 +357,8 @@ class TopkExchange(Exchange):
         """
         if self._rollback is None:
             self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
-            self._rollback_squares_F = self.adam_rule.squares_F if self.adam_rule else None
+            if self.adam_rule:
+                self._rollback_rule = self.adam_rule.squares_F, self.adam_rule.tables
             for part in self._shards.iter_objects_with_residual():
                 part.take_residual_snapshot()
 
@@ -370,8 +373,9 @@ class TopkExchange(Exchange):
         self._policy.roll_back_topk_counts(counters)
         for part in self._shards.iter_objects_with_residual():
             part.roll_back_residual()
-        if self.adam_rule and self._rollback_squares_F is not None:
-            self.adam_rule.set_squares(self._rollback_squares_F)
+        if self.adam_rule and self._rollback_rule:
+            squares_F, self.adam_rule.tables = self._rollback_rule
+            self.adam_rule.set_squares(squares_F)
             self.adam_rule.discard_sum()
         self.drop_residual_snapshot()
         if self._armed:  # choose k again for the restored step number
@@ -383,7 +387,7 @@ class TopkExchange(Exchange):
         Local.
         """
         self._rollback = None
-        self._rollback_squares_F = None
+        self._rollback_rule = None
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
 
@@ -414,9 +418,13 @@ class TopkExchange(Exchange):
         tensors = self._shards.state()
         if self.adam_rule:
             counters["rule"] = "adam"
-            squares_F = self._rollback_squares_F
-            if squares_F is None:
-                squares_F = self.adam_rule.squares_F
+            present = self.adam_rule.squares_F, self.adam_rule.tables
+            squares_F, tables = self._rollback_rule or present
+            if self.adam_rule.table_finder:
+                counters["finds_tables"] = True
+                # A tensor, because FSDP shards and replicas may find different tables.
+                is_table = np.isin(np.arange(len(self._flat.names)), tables)
+                tensors["is_table"] = Placed(torch.from_numpy(is_table.astype(np.float32)))
             tensors["mean_squares"] = Placed(squares_F)
         return State(tensors, counters | self._routing.counters)
 
@@ -455,6 +463,10 @@ class TopkExchange(Exchange):
             self.adam_rule = None
             self.algorithm = self.algorithm.removesuffix(_ADAM_RULE_NOTE)
         if self.adam_rule:
+            if not state.counters.get("finds_tables"):
+                self.adam_rule.table_finder = None
+            if is_table := state.tensors.get("is_table"):
+                self.adam_rule.tables = is_table.tensor.nonzero().flatten().tolist()
             squares_F = torch.zeros_like(self.adam_rule.squares_F)
             saved = state.tensors.get("mean_squares")
             # The running means restart from zero if the compressed matrices have changed, which
@@ -464,7 +476,10 @@ class TopkExchange(Exchange):
             self.adam_rule.set_squares(squares_F)
 
     def _update_adam_rule(self) -> None:
-        """Pass the summed gradient of this step to `adam_rule`. Local."""
+        """Pass the summed gradient of this step to `adam_rule`. Collective."""
+        rule = self.adam_rule
+        if self._step in OBSERVED_STEPS and rule and rule.table_finder:
+            rule.tables = rule.table_finder.find(self._comm, rule.tables)
         if not (self.adam_rule and self.selects):
             return
         densities: dict[int, float] = {}
@@ -487,6 +502,8 @@ class TopkExchange(Exchange):
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients."""
+        if self._step in OBSERVED_STEPS and self.adam_rule and self.adam_rule.table_finder:
+            self.adam_rule.table_finder.observe(self._buckets[bucket].parameters, self._borrowed)
         is_timed = self._pipeline.sequential
         self._node_sum.start(bucket, is_timed=is_timed)
         shard = self._shards.local[bucket]

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 from hpctrain import attach
+from hpctrain.cli.print_config import config as print_config
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
@@ -306,3 +307,13 @@ def test_a_shard_and_its_parts_select_the_largest_weighted_elements(kernel, seed
 def test_topk_gives_gradients_by_default_only_with_adamw(optimizer, keys, gives):
     keys = [f'optimizer={{kind="{optimizer}"}}', "exchange.kind=topk", *keys]
     assert load_config(None, keys).run.exchange.gives == gives
+
+
+@pytest.mark.parametrize(
+    ("keys", "gives"), [([], "gradient"), (["exchange.gives=update"], "update")]
+)
+def test_a_printed_sgd_configuration_gets_the_rule_with_adamw(keys, gives, tmp_path, capsys):
+    print_config(None, ["exchange.kind=topk", *keys])
+    file = tmp_path / "mine.toml"
+    file.write_text(capsys.readouterr().out)
+    assert load_config(file, ['optimizer={kind="adamw"}']).run.exchange.gives == gives

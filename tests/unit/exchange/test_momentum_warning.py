@@ -73,3 +73,30 @@ def test_a_configured_run_warns_once_if_topk_cannot_reach_the_momentum(
         2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options), node_of=[0, 1]
     )
     assert " ".join("".join(capfd.readouterr()).split()).count(ADVICE) == count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "decay", "node_of", "count"),
+    [
+        ("Adam", 0.1, [0, 1], 1),
+        ("Adam", 0, [0, 1], 0),
+        ("AdamW", 0.1, [0, 1], 0),
+        ("Adam", 0.1, [0, 0], 0),
+    ],
+)
+def test_coupled_weight_decay_gets_one_warning_that_names_adamw(name, decay, node_of, count, capfd):
+    def script(comm):
+        model = torch.nn.Linear(8, 8)
+        optimizer = getattr(torch.optim, name)(model.parameters(), weight_decay=decay)
+        attach(model, optimizer, Topk(dense_below=0), comm).join()
+
+    def configured(comm):
+        keys = ['exchange={kind="topk", dense_below=0, gives="gradient"}']
+        keys += [f'optimizer={{kind="torch.optim:{name}", args={{weight_decay={decay}}}}}']
+        options = TrainCommandOptions(dry_run=True)
+        run_training(ProcessGroupInfo(comm), load_config(None, keys), options)
+
+    for program in (script, configured):
+        run_threads(2, program, node_of=node_of, only_waits=True)
+        assert " ".join("".join(capfd.readouterr()).split()).count("zero. Use AdamW") == count
