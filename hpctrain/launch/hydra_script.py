@@ -13,6 +13,11 @@ IGNORE_SIGTERM = r"""
 launch=(bash -c 'trap "" TERM; exec "$@"' launcher "${launch[@]}")
 """
 
+UNBIND_PROXIES = r"""
+# Hydra starts a node's ranks from one SLURM task, which must not be bound to one rank's cores.
+export SLURM_CPU_BIND=none
+"""
+
 RECORD_RANK_CODES = r"""
 # Hydra mixes the ranks' exit codes, and overlooks a failed rank that does not use MPI.
 record_code='trap : TERM USR1; "$@" && exit; code=$?; echo $code >>"$HPCTRAIN_REPORTS.codes"; '

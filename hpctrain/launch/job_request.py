@@ -41,6 +41,10 @@ from hpctrain.units import parse_duration_option
 
 _MPI_KEYS = {"mpi", "srun_mpi", "modules", "setup", "container_setup"}
 """The site profile keys that name an MPI library, or that may load a different one."""
+_CORE_OR_GPU_DIRECTIVE = re.compile(
+    r"(^|\s)(-[cBG]|--(cpus-per|threads-per|ntasks-per-core|hint|extra-node|tres-per|gpus|gres.*gpu))"
+)
+"""Matches the options of sbatch that assign cores to ranks, or that request GPUs."""
 
 
 def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
@@ -115,11 +119,24 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     warnings = _collect_warnings(configs, job, {**os.environ, **rank_env})
     job = replace(job, warnings=(*warnings, *bind_warnings, *review_submission(job)))
     if request.site is None and is_built_in_profile(site_name):
+        if site.scheduler == "slurm" and "cpus_per_rank" not in request.job_options:
+            job = replace(job, shares_all_cores=_may_share_all_cores(job, configs))
         return fit_job_to_mpi(site, job, keep_launcher=bool(request.launcher))
     # A profile that chooses its own MPI is used as it is.
     if _MPI_KEYS & site.model_fields_set:
         return site, job
     return fit_job_to_mpi(site, job, keep_launcher="launcher" in site.model_fields_set)
+
+
+def _may_share_all_cores(job: BatchJob, configs: Sequence[tuple[str, Run]]) -> bool:
+    """Return True for configured CPU runs on whole nodes whose threads the user has left open."""
+    if not job.exclusive or job.user_argv or job.gpus_per_node:
+        return False
+    if {"OMP_NUM_THREADS", "MKL_NUM_THREADS"} & job.environment.keys():
+        return False
+    if any(map(_CORE_OR_GPU_DIRECTIVE.search, job.directives)):
+        return False
+    return all(run.train.threads is None and run.train.device != "cuda" for _, run in configs)
 
 
 def _check_program_options(request: SubmitRequest) -> None:

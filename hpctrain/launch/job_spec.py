@@ -125,6 +125,8 @@ class BatchJob(JobResourceOptions):
     It is always False with --checkpoints. For any other program with an explicit --stall, the job
     script watches for stalls, but it sees only output and new checkpoints.
     """
+    shares_all_cores: bool = False
+    """True if the job script divides the nodes' cores among the ranks, ignoring `cpus_per_rank`."""
 
     def __post_init__(self) -> None:
         """Validate the batch job's name, resources and limits before a script is generated."""

@@ -25,7 +25,7 @@ from hpctrain.launch.launcher_args import (
     render_mpirun_command,
 )
 from hpctrain.launch.site_profile import Site
-from hpctrain.transport.launcher_env import PALS_SIZE_ENV
+from hpctrain.transport.launcher_env import PALS_SIZE_ENV, WHOLE_NODES_ENV
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """
@@ -74,13 +74,16 @@ def render_pbs_script(job: BatchJob, site: Site) -> str:
             "a resource to the site profile's `chunk`"
         )
     launcher = _render_cray_mpiexec if site.launcher == "mpiexec" else _render_mpirun_with_hostfile
+    identify_job = split_bash(_IDENTIFY_JOB)
+    if job.exclusive or "excl" in site.place:
+        identify_job.append(f"export {WHOLE_NODES_ENV}=1  # for the warning about idle cores")
     snippets = SchedulerBashSnippets(
         submit_command="qsub",
         directives=[f"#PBS {text}" for text in _qsub_options(job, site)],
         array_index_var="PBS_ARRAY_INDEX",
         editable_settings=(f"cpus_per_rank={job.cpus_per_rank}",),
         signal_traps=split_bash(_SIGTERM_TRAP),
-        identify_job=split_bash(_IDENTIFY_JOB),
+        identify_job=identify_job,
         threads='"$cpus_per_rank"',
         launch=launcher(job, site),
         read_job_state=split_bash(_READ_JOB_STATE),

@@ -7,6 +7,8 @@ The design follows from behavior measured on SLURM 22.05 and 24.11:
 - With a container, too, only the batch shell gets it, and stops the ranks through a STOP file:
   SIGUSR1 kills Apptainer's processes between srun and a rank (--sharens), and the rank with them.
 - The same holds for MPICH-family mpirun: Intel MPI's is a shell script, which would die alone.
+- In both cases, a user's program still gets the signal, from a job step of its own. Hydra would
+  send it to a rank's whole process group, in which data-loading workers inherit the handler.
 - Preemption sends SIGTERM to all processes of the job's steps, and after the grace time to those
   of the batch shell too, so the ranks always receive it. container_job_script.py and
   mpirun_session_dir.py keep the processes around them alive while they write a checkpoint, and
@@ -31,9 +33,11 @@ from __future__ import annotations
 
 from hpctrain.errors import UsageError
 from hpctrain.launch.attempt_loop import split_bash
+from hpctrain.launch.hydra_script import UNBIND_PROXIES
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.launch.launcher_args import (
+    env_vars_for_ranks,
     render_build_launch,
     render_launcher_flags,
     render_mpirun_command,
@@ -47,7 +51,52 @@ _IDENTIFY_JOB = r"""
 attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
 mapfile -t allocated < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
-unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
+"""
+_SHARE_ALL_CORES = r"""
+share_all_cores() { # divide the physical cores of the smallest node among its ranks
+    node_cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -n 1)
+    cpus_per_core=$(sinfo -ahN -n "$SLURM_JOB_NODELIST" -o '%c %X %Y' |
+        awk '{ print int($1 / ($2 * $3)) }' | sort -n | tail -n 1)
+    if ((${cpus_per_core:-0} < 1)); then
+        echo "job $job: sinfo does not describe the nodes, so each CPU counts as a physical core"
+        cpus_per_core=1
+    fi
+    threads=$((node_cpus / cpus_per_core / ranks_per_node))
+    ((threads > 0)) || threads=1 cpus_per_core=1
+    if compgen -f -- "$out/checkpoints/step-" >/dev/null; then  # threads affect the rounding
+        earlier=$(sed -nE 's/.*"OMP_NUM_THREADS": "([1-9][0-9]*)".*/\1/p' "$out/env.json")
+        if ((${earlier:=1} <= threads)); then
+            threads=$earlier
+        else
+            echo "job $job: too few cores for the run's $earlier threads, so rounding may differ"
+        fi
+    fi
+    SLURM_CPUS_PER_TASK=$((threads * cpus_per_core))  # not exported: a follow-up job counts again
+}
+threads=${SLURM_CPUS_PER_TASK:-1}
+[ -n "${SLURM_CPUS_PER_TASK-}${SLURM_HINT-}${SLURM_THREADS_PER_CORE-}" ] || share_all_cores
+: "${SLURM_CPUS_PER_TASK:=1}"
+"""
+_SIGNAL_PROGRAMS = r"""
+# Only what `hpctrain run` has started gets the signal, and only if it catches or blocks it.
+send_usr1='for pid in $(grep -lsxzF "$0" /proc/[0-9]*/environ | cut -d/ -f3); do
+    grep -qsxz HPCTRAIN_REPORT_START=1 "/proc/$pid/environ" || continue
+    read -r parent blocked caught < <(grep -E "^(PPid|SigBlk|SigCgt)" "/proc/$pid/status" |
+        cut -f2 | paste -s)
+    [ "$(cksum <"/proc/$pid/cmdline")" != "$(cksum <"/proc/$parent/cmdline")" ] || continue  # fork
+    (((0x$blocked | 0x$caught) >> ($(kill -l USR1) - 1) & 1)) && pids+=("$pid")
+done
+kill -USR1 "${pids[@]}" || echo "$HOSTNAME: found no program that takes SIGUSR1"'
+signal_programs() { # on the nodes that are its arguments
+    env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none --nodes=$# \
+        --ntasks=$# --ntasks-per-node=1 --nodelist="$(IFS=,; echo "$*")" \
+        bash -c "$send_usr1" "HPCTRAIN_REPORTS=$reports" 2>/dev/null ||
+        echo "job $job: srun has failed to pass SIGUSR1 on to the program"
+}
+warn_programs() { # only a tracked program reads and removes the STOP file
+    [ -n "$(read_run_code)" ] && touch "$(current)/STOP" && made_stop_file=yes
+    [ -n "$terminated" ] || (signal_programs "${active[@]}" &)  # SIGTERM reaches all processes
+}
 """
 _READ_JOB_STATE = r"""
 read_job_state() { # SIGTERM is a cancellation, unless the time limit has caused it
@@ -159,17 +208,21 @@ def render_slurm_script(job: BatchJob, site: Site) -> str:
     requeue = _REQUEUE
     if job.after_stop == "chain":
         requeue = _SUBMIT_FOLLOW_UP.replace("OPTIONS", _render_follow_up_options(job))
+    identify_job = [f"job={job_ref} job_id=$SLURM_JOB_ID", *split_bash(_IDENTIFY_JOB)]
+    if job.shares_all_cores:
+        identify_job += split_bash(_SHARE_ALL_CORES)
     snippets = SchedulerBashSnippets(
         submit_command="sbatch",
         directives=[f"#SBATCH {text}" for text in _sbatch_options(job, site)],
         array_index_var="SLURM_ARRAY_TASK_ID",
         signal_traps=(
             "# Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.",
-            _render_usr1_trap(job, site),
+            *_render_usr1_trap(job, site),
             "trap 'terminated=yes warned=yes; kill -USR1 $$' TERM",
+            'unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job',
         ),
-        identify_job=[f"job={job_ref} job_id=$SLURM_JOB_ID", *split_bash(_IDENTIFY_JOB)],
-        threads='"$SLURM_CPUS_PER_TASK"',
+        identify_job=identify_job,
+        threads='"$threads"' if job.shares_all_cores else '"$SLURM_CPUS_PER_TASK"',
         launch=launcher(job, site),
         read_job_state=split_bash(_READ_JOB_STATE),
         before_attempt=before_attempt,
@@ -213,18 +266,22 @@ def _must_stop_ranks_via_file(job: BatchJob, site: Site) -> bool:
     return bool(job.container) or uses_hydra(site)
 
 
-def _render_usr1_trap(job: BatchJob, site: Site) -> str:
+def _render_usr1_trap(job: BatchJob, site: Site) -> list[str]:
     """Return the bash trap that relays SLURM's time-limit warning (SIGUSR1) to the ranks.
 
     It forwards the signal, or creates the STOP file that training watches for.
     """
     relay = "signal_launcher USR1"
+    functions = []
     if job.own_checkpoints:
         # The content "job" distinguishes this STOP file from that of `hpctrain stop`.
         relay = '[ ! -e "$out/STOP" ] && echo job >"$out/STOP" && made_stop_file=yes'
+    elif _must_stop_ranks_via_file(job, site) and job.user_argv:
+        relay = "warn_programs"
+        functions = split_bash(_SIGNAL_PROGRAMS)
     elif _must_stop_ranks_via_file(job, site):
         relay = 'touch "$(current)/STOP" && made_stop_file=yes'
-    return f"""trap 'warned=yes; [ -n "$launcher_pid" ] && {relay}' USR1"""
+    return [*functions, f"""trap 'warned=yes; [ -n "$launcher_pid" ] && {relay}' USR1"""]
 
 
 def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
@@ -233,6 +290,7 @@ def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
     batch_only = "" if signals_ranks else "B:"
     requeue_options = {"requeue": ["--requeue"], "chain": [], "exit": ["--no-requeue"]}
     node_failure_options = ["--no-kill"] if job.survives_node_failure else []
+    core_options = [] if job.shares_all_cores else [f"--cpus-per-task={job.cpus_per_rank}"]
     options = [
         f"--job-name={job.name}",
         f"--output={job.folder}/slurm-{'%A_%a' if job.is_job_array else '%j'}.log",
@@ -242,7 +300,7 @@ def _sbatch_options(job: BatchJob, site: Site) -> list[str]:
         f"--nodes={job.nodes + job.spare}",
         *node_failure_options,
         f"--ntasks-per-node={job.ranks_per_node}",
-        f"--cpus-per-task={job.cpus_per_rank}",
+        *core_options,
         f"--time={format_hms(job.limit_s, days=True)}",
     ]
     if job.gpus_per_node:
@@ -282,4 +340,7 @@ def _render_srun_command(job: BatchJob, site: Site) -> list[str]:
 
 def _render_mpirun_command(job: BatchJob, site: Site) -> list[str]:
     """Return SLURM job script lines that define `build_launch` for mpirun."""
-    return render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))
+    lines = render_mpirun_command(job, site, _FORWARDED_JOB_VARS, [], remote_shell=bool(site.agent))
+    if uses_hydra(site) and "SLURM_CPU_BIND" not in env_vars_for_ranks(job, site):
+        lines += split_bash(UNBIND_PROXIES)
+    return lines

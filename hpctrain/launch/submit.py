@@ -181,9 +181,10 @@ def format_requested_resources(job: BatchJob, site: Site) -> str:
         nodes += f" ({job.spare} spare)"
     if job.is_job_array:
         nodes = f"{job.n_runs} times {nodes}"
+    cores = format_count_with_noun(job.ranks_per_node * job.cpus_per_rank, "core")
     per_node = [
         format_count_with_noun(job.ranks_per_node, "rank"),
-        format_count_with_noun(job.ranks_per_node * job.cpus_per_rank, "core"),
+        "all its cores" if job.shares_all_cores else cores,
     ]
     if job.memory == "0":
         per_node.append("all its memory")

@@ -83,7 +83,12 @@ class JobResourceOptions:
         ),
     ] = ""
     exclusive: Annotated[
-        bool, CliOption("Request whole nodes, or share them with other jobs.", aliases="--shared")
+        bool,
+        CliOption(
+            "Request whole nodes, or share them with other jobs. Under SLURM, without --site and "
+            "--cpus-per-rank, a new CPU run of a configuration uses all cores of whole nodes.",
+            aliases="--shared",
+        ),
     ] = False
     spare: Annotated[
         int,

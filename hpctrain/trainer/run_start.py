@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import torch
+
 from hpctrain.config.diff import diff_configs
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import (
@@ -107,11 +109,20 @@ def log_run_start(
                 add_resume_warning(claimed_run.folder.path, "changed", text)
     if finished:
         return
-    for text in ctx.data.warnings:
+    for text in (*ctx.data.warnings, *_describe_idle_cores(ctx, cores)):
         if claimed_run:
             logger.warn(clock, text)
         else:  # a dry run has no metrics file
             warn_user(f"warning: {text}")
+
+
+def _describe_idle_cores(ctx: TrainingContext, cores: CpuAffinity) -> list[str]:
+    """Return a warning if the run trains on CPUs, and leaves most of its job's cores idle."""
+    if ctx.device.type != "cpu" or not ctx.run_manager.claimed_run:
+        return []
+    workers = getattr(ctx.config.data, "workers", None) or 0
+    text = cores.describe_idle_allocation(torch.get_num_threads() + workers)
+    return [text] if text else []
 
 
 def _describe_changed_data(trainer: Trainer) -> list[str]:

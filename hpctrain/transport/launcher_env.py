@@ -49,6 +49,8 @@ _LAUNCH_ID_ENVS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
 
 PALS_SIZE_ENV = "HPCTRAIN_PALS_SIZE"
 """The world size according to the job script, because PALS sets no PMI_SIZE in its PMIx mode."""
+WHOLE_NODES_ENV = "HPCTRAIN_WHOLE_NODES"
+"""Set by the script of an exclusive PBS job, whose NCPUS counts only the requested cores."""
 STOP_SIGNAL_ENV = "HPCTRAIN_STOP_SIGNAL"
 """Names the stop signal of a program that runs with `--checkpoints`."""
 RUN_ID = "TORCHELASTIC_RUN_ID"

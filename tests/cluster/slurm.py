@@ -29,12 +29,14 @@ class Slurm:
 
     Args:
         cluster: where to start it.
+        binds_tasks: give each node this machine's real CPUs, and bind tasks to their cores.
     """
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, *, binds_tasks: bool = False) -> None:
         if reason := Slurm.missing():
             raise ClusterError(reason)
         self.cluster = cluster
+        self._binds_tasks = binds_tasks
         self._conf = cluster.plan.slurm_conf
         self._folder = self._conf.parent
         for part in ("state", *(f"spool-{n}" for n in cluster.plan.names)):
@@ -230,11 +232,14 @@ class Slurm:
             "SchedulerParameters": "sched_interval=2,bf_interval=2",
             **({"TopologyPlugin": "topology/tree"} if plan.switches > 1 else {}),
         }
+        cpus = f"CPUs={CPUS}"
+        if self._binds_tasks:
+            rows |= {"TaskPlugin": "task/affinity", "TaskPluginParam": "Cores"}
+            hardware = subprocess.check_output(["slurmd", "-C"], text=True)
+            cpus = hardware[hardware.index("CPUs=") : hardware.index(" RealMemory=")]
         lines = [f"{name}={value}" for name, value in rows.items()]
         for name in plan.names:
-            lines.append(
-                f"NodeName={name} NodeAddr={plan.address(name)} CPUs={CPUS} RealMemory=4000"
-            )
+            lines.append(f"NodeName={name} NodeAddr={plan.address(name)} {cpus} RealMemory=4000")
         common = "Nodes=ALL MaxTime=INFINITE State=UP OverSubscribe=NO"
         lines.append(f"PartitionName=all {common} Default=YES PriorityTier=1 GraceTime=20")
         lines.append(f"PartitionName=abrupt {common} PriorityTier=1")  # no grace time: the default

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import tempfile
@@ -90,8 +91,9 @@ def new_site(home: Path, slurm: Slurm) -> Site:
 
 
 def readme_command(word: str) -> list[str]:
-    """Return the README's first `submit` command that has a word."""
+    """Return the README's first `submit` command that has a word, with one core per rank."""
     text = (ROOT / "README.md").read_text().replace("\\\n", "")
+    text = re.sub(r"--cpus-per-rank \d+", "--cpus-per-rank 1", text)
     commands = [
         shlex.split(line) for line in text.splitlines() if line.startswith("hpctrain submit")
     ]

@@ -124,6 +124,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "HPCTRAIN_REPORTS": "The folder in which a failing rank describes its exception. After a "
         "failure, the job script kills the processes that have this attempt's value.",
         "HPCTRAIN_PALS_SIZE": "The number of ranks, for a PALS that sets no `PMI_SIZE`.",
+        "HPCTRAIN_WHOLE_NODES": "Set in an exclusive PBS job, for the warning about idle cores.",
         "PYTHONUNBUFFERED": "Set to `1`, so that output appears in the job's log immediately.",
     },
 }

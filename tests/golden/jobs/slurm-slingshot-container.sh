@@ -38,6 +38,7 @@ SECONDS=0  # do not inherit the submitting shell's value
 # Both signals make the ranks checkpoint and exit. TERM: scancel or the time limit.
 trap 'warned=yes; [ -n "$launcher_pid" ] && touch "$(current)/STOP" && made_stop_file=yes' USR1
 trap 'terminated=yes warned=yes; kill -USR1 $$' TERM
+unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
 
 # Environment setup. No `set -u` yet: activation scripts often use unset variables.
 module load cray-mpich-abi
@@ -51,7 +52,6 @@ job=$SLURM_JOB_ID job_id=$SLURM_JOB_ID
 attempt=$((${HPCTRAIN_ATTEMPT:-1} + ${SLURM_RESTART_COUNT:-0}))
 mapfile -t allocated < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 export SLURM_EXPORT_ENV=ALL  # else srun inherits sbatch --export=NONE
-unset "${!SLURM_CPU_BIND@}"  # inherited if submitted from inside a job
 unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass them on
 nodes=${#allocated[@]} min_nodes=${#allocated[@]}
 active=("${allocated[@]:0:nodes}")  # the nodes that train

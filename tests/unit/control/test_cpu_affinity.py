@@ -8,7 +8,7 @@ import torch
 
 import hpctrain
 from hpctrain.control import cpu_affinity
-from hpctrain.control.cpu_affinity import find_cpu_affinity
+from hpctrain.control.cpu_affinity import CpuAffinity, find_cpu_affinity
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
@@ -36,6 +36,46 @@ def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
         assert affinity.rank_cores == share
         assert warning in affinity.idle_cores_warning
         assert bool(affinity.idle_cores_warning) == bool(warning)
+
+
+@pytest.mark.parametrize(
+    ("variables", "threads", "bound", "expected"),
+    [
+        ({"SLURM_JOB_CPUS_PER_NODE": "72(x2),64"}, 1, 64, "2 of the 32 cores"),
+        ({"SLURM_JOB_CPUS_PER_NODE": "64"}, 16, 4, "4 of the 32 cores"),
+        ({"SLURM_JOB_CPUS_PER_NODE": "64"}, 8, 64, ""),
+        ({"SLURM_JOB_CPUS_PER_NODE": "2(x256)"}, 1, 64, ""),
+        ({"PBS_JOBID": "1", "NCPUS": "16"}, 1, 64, "--cpus-per-rank 8"),
+        ({"PBS_JOBID": "1", "NCPUS": "2", "HPCTRAIN_WHOLE_NODES": "1"}, 1, 64, "2 of the 32"),
+        ({}, 1, 64, ""),
+    ],
+)
+def test_a_mostly_idle_allocation_is_reported(
+    variables, threads, bound, expected, monkeypatch, tmp_path
+):
+    """Two ranks run on a node of 32 cores with two hardware threads each."""
+    siblings = tmp_path / "siblings"
+    siblings.write_text("00000001,00000001\n")
+    monkeypatch.setattr(cpu_affinity, "_THREAD_SIBLINGS", siblings)
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    text = CpuAffinity(bound // 2, bound, bound, node_ranks=2).describe_idle_allocation(threads)
+    assert expected in text
+    assert bool(text) == bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("threads", "gpus", "warns"), [(1, 0, True), (64, 0, False), (1, 1, False)]
+)
+def test_a_script_on_cpus_is_warned_unless_it_was_given_the_cores(
+    threads, gpus, warns, monkeypatch
+):
+    monkeypatch.setenv("SLURM_JOB_CPUS_PER_NODE", "64")
+    monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    assert ("--cpus-per-rank 64" in CpuAffinity(64, 64, 64).idle_cores_warning) == warns
 
 
 def create_handle(model, optimizer, comm):

@@ -6,6 +6,8 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
+import venv
 from dataclasses import replace
 from pathlib import Path
 
@@ -15,6 +17,7 @@ import hpctrain
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError
 from hpctrain.launch import job_mpi
+from hpctrain.launch.job_mpi import query_mpi_library
 from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.job_spec import HpctrainExecutable
 from hpctrain.launch.site_profile import Site, load_site_profile
@@ -47,12 +50,15 @@ def build(fakes, monkeypatch):
     monkeypatch.setenv("PATH", str(fakes.bin))
     monkeypatch.setattr("hpctrain.launch.job_request.find_hpctrain_executable", HpctrainExecutable)
 
-    def run(library, *, mpirun="", plugins="pmi2 pmix", **options):
-        monkeypatch.setattr(job_mpi, "query_mpi_library", lambda _: library)
+    def run(library, *, mpirun="", plugins="pmi2 pmix", program=("train.py",), **options):
+        def query(env, python=None):
+            return query_mpi_library(env, python) if python else library
+
+        monkeypatch.setattr(job_mpi, "query_mpi_library", query)
         fakes.add("mpirun", f"#!/bin/sh\necho '{mpirun or library}'")
         fakes.add("srun", f"#!/bin/sh\necho none {plugins}")
         options = {"scheduler": "slurm", "nodes": 2, **options}
-        return build_job_from_request(make_submit_request(options, program=("train.py",)))
+        return build_job_from_request(make_submit_request(options, program=program))
 
     return run
 
@@ -138,6 +144,50 @@ def test_a_pbs_job_finds_the_modules_of_the_submitting_shell(build, fakes, monke
     assert seen.decode() == f"{fakes.bin}:/bin,/mpi lib,/torch\n"
 
 
+@pytest.mark.parametrize("name", ["OPAL_PREFIX", "OPAL_LIBDIR", "PMIX_INSTALL_PREFIX"])
+def test_a_pbs_job_finds_a_relocated_open_mpi(name, build, monkeypatch):
+    monkeypatch.setenv(name, "/hpcx")
+    monkeypatch.setenv("PMIX_SERVER_TMPDIR", "/another/job")
+    setup = "\n".join(build(OPEN_MPI, scheduler="pbs")[0].setup)
+    assert f"export {name}=/hpcx " in setup
+    assert "/another/job" not in setup
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "python3 train.py",
+        "fakes/bin/python3 -m train",
+        "env A=1 nice -n 5 python3 train.py",
+        "profiler --all fakes/bin/python3 train.py",
+        "fakes/bin/torchrun train.py",
+        "entry-point fit",
+    ],
+)
+def test_the_mpi_is_that_of_the_programs_python(command, build, fakes):
+    fakes.add("python3", f"#!/bin/sh\necho '{MPICH}'")
+    fakes.add("entry-point", "#!/usr/bin/env python3\n")
+    site, job = build(OPEN_MPI, program=tuple(command.split()))
+    assert (site.srun_mpi, job.warnings) == ("pmi2", ())
+
+
+@pytest.mark.parametrize("command", ["/absent/python a.py", "conda run python a.py", "bash a.sh"])
+def test_a_python_that_cannot_be_asked_gets_a_warning_if_it_needs_mpi(command, build):
+    program = tuple(command.split())
+    site, job = build(MPICH, program=program)
+    assert site.srun_mpi == "pmi2"
+    assert f"the MPI of {program[0]} is unknown" in job.warnings[0]
+    assert not build(MPICH, program=program, ddp=True)[1].warnings
+
+
+@pytest.mark.parametrize("option", ["--with-pmix=/usr", "--with-pmilib=slurm"])
+@pytest.mark.parametrize("options", [{"scheduler": "pbs"}, {"plugins": ""}, {"launcher": "mpirun"}])
+def test_hydra_is_refused_for_an_mpich_with_an_external_pmi(option, options, build):
+    with pytest.raises(BackendError, match="each rank would run alone"):
+        build(f"{MPICH} {option}", **options)
+    assert not build(f"{MPICH} --with-pmix=no", **options)[1].warnings
+
+
 def test_the_query_does_not_initialize_mpi(monkeypatch):
     code = f"{job_mpi._PRINT_LIBRARY}\nprint(MPI.Is_initialized())"
     monkeypatch.setattr(job_mpi, "_PRINT_LIBRARY", code)
@@ -173,6 +223,56 @@ def test_a_signal_reaches_the_launcher_behind_a_wrapper(fakes, tmp_path):
     job.send_signal(signal.SIGUSR1)
     job.communicate(timeout=30)
     assert job.returncode == 75
+
+
+OWN_HANDLER = """
+import os, signal, sys, time
+warned = []
+signal.signal(signal.SIGUSR1, lambda *_: warned.append(True))
+read_end, write_end = os.pipe()
+if os.fork() == 0:
+    os.close(write_end)
+    os.read(read_end, 1)
+    print("the worker is warned:", bool(warned), flush=True)
+    os._exit(0)
+open("up", "w").close()
+deadline = time.monotonic() + 60
+while not warned and time.monotonic() < deadline:
+    time.sleep(0.02)
+os.close(write_end)
+os.wait()
+sys.exit(75 if warned else 1)
+"""
+RUN_COMMAND = '#!/bin/bash\nwhile [[ $1 != bash && $1 != hpctrain ]]; do shift; done\n"$@"'
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("launcher", "container", "wrapper"),
+    [("mpirun", "", ()), ("srun", "a.sif", ("sh", "-c", '"$@"; exit $?', "sh"))],
+)
+def test_only_the_program_gets_the_warning_where_its_launcher_cannot_be_signaled(
+    launcher, container, wrapper, fakes, tmp_path
+):
+    """Its Python lacks hpctrain, whose import would unblock the signal."""
+    venv.create("bare", symlinks=True)
+    Path("train.py").write_text(OWN_HANDLER)
+    Path(JOB.out).mkdir()
+    fakes.add("mpirun", RUN_COMMAND)
+    fakes.add("srun", RUN_COMMAND)
+    fakes.add(
+        "hpctrain",
+        f'#!/bin/sh\n[ "$1" = run ] || exec "$@"\nexec {sys.executable} -m hpctrain "$@"',
+    )
+    job = replace(ONCE, user_argv=(*wrapper, "bare/bin/python", "train.py"), container=container)
+    site = Site(scheduler="slurm", mpi="mpich", launcher=launcher, preemptible=False)
+    process = fakes.start(render_job_script(job, site), tmp_path)
+    until(Path("up").exists, "the program")
+    process.send_signal(signal.SIGUSR1)
+    output, _ = process.communicate(timeout=120)
+    assert process.returncode == 75, output
+    assert "the worker is warned: False" in output
+    assert not Path(JOB.out, "STOP").exists()  # the next job would take it for the user's
 
 
 def test_hydras_bare_signal_number_means_a_killed_rank(fakes, tmp_path):

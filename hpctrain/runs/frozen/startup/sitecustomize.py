@@ -57,6 +57,10 @@ def _observe_program() -> None:
         # The job script ends a silent program with this signal.
         faulthandler.register(signal.SIGUSR2, file=_STDERR_DESCRIPTOR, chain=True)
     if not importlib.util.find_spec("hpctrain"):
+        # `hpctrain run` has blocked SIGUSR1, which would never reach the script's own handler.
+        if "HPCTRAIN_SIGNAL_HELD" in os.environ:
+            signal.signal(signal.SIGUSR1, lambda *_: None)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
         return
     # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
     from hpctrain.transport.failure_detection.failure_reports import (
