@@ -16,7 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from benchmarks.faults.harness.results_file import append_result
-from tests.support.drawn_layouts import DisturbedDraw, Draw
+from tests.support.drawn_layouts import CompanionDraw, DisturbedDraw, Draw
 from tests.support.saving_program import count_poll_calls
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -34,7 +34,11 @@ def in_empty_folder() -> Iterator[None]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--draws", type=int, default=5000)
-    parser.add_argument(
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument(
+        "--companions", action="store_true", help="copy most saves, and exit with code 0"
+    )
+    kinds.add_argument(
         "--disturbed", action="store_true", help="add logs, touches, pauses and empty files"
     )
     parser.add_argument(
@@ -45,6 +49,8 @@ def main() -> None:
     logging.disable()
     outcomes: Counter[str] = Counter()
     draw = DisturbedDraw if arguments.disturbed else Draw
+    if arguments.companions:
+        draw = CompanionDraw
     for seed in range(arguments.draws):
         with in_empty_folder():
             try:
@@ -57,7 +63,8 @@ def main() -> None:
         with in_empty_folder():
             calls[n_saves] = count_poll_calls("out/*", n_saves, n_files=1000)
     result = {"outcomes": outcomes, "poll_calls": calls, "commit": commit.decode().strip()}
-    append_result(arguments.record, {"disturbed": arguments.disturbed} | result)
+    kind = {"disturbed": arguments.disturbed, "companions": arguments.companions}
+    append_result(arguments.record, kind | result)
 
 
 if __name__ == "__main__":

@@ -262,6 +262,43 @@ class DisturbedDraw(Draw):
         return super()._explain_older(path)
 
 
+class CompanionDraw(Draw):
+    """The same layout with a second copy of most saves, and exits with code 0 in place of kills."""
+
+    def check(self) -> str:
+        draw = self.random
+        self.name = draw.choice(["epoch={step}", "step_{step:06}", "epoch=0-step={step}00"])
+        self.keeps = 99
+        self.program = program = SavingProgram()
+        program.ranks = 3
+        program.start()
+        for _ in range(2):
+            for index in range(draw.randrange(2, 5)):
+                self._save(index)
+            expected = self.step
+            if self.form in ("ranks", "shards") and draw.random() < 0.5:
+                self._save_one_shard()
+            program.watcher.has_exited_cleanly = True
+            path = program.restart(draw.choice([0, 75]))
+            assert self._is_whole(expected), f"{self}: a whole save was moved"
+            assert _read_step(Path(path)) == expected, f"{self}: {path} is not the last whole save"
+        return "right"
+
+    def _save_one_shard(self) -> None:
+        path = "out/" + self.name.format(step=self.step + 1) + FILES[self.form][0]
+        self.program.write(path, make_zip(self.step + 1))
+
+    def _go_on(self, name: str) -> None:
+        if self.random.random() < 0.7:
+            copy = f"{name}-val_loss={self.random.random():.2f}"
+            if Path(name).is_dir():
+                for path in self.files[self.step]:
+                    self._write_file(path.replace(name, copy))
+            else:
+                self._write_file(f"{copy}.pt")
+        super()._go_on(name)
+
+
 def _make_content(path: str, step: int) -> bytes:
     return str(step).encode() if path.endswith(".json") else make_zip(step)
 

@@ -167,7 +167,6 @@ class SupervisedAttempt:
         """Wait until all programs have ended or their time is up, and return the attempt's code."""
         codes: dict[object, int] = {}
         n_clean = 0
-        was_quiet = False
         # Each of these times is infinite until it is known.
         due_s = math.inf  # when the stop signal is sent at the latest
         quiet_end_s = math.inf  # when the wait for a pause between saves ends
@@ -206,7 +205,8 @@ class SupervisedAttempt:
                 check_s = now_s + SIGNAL_SPREAD_S
             if now_s >= check_s:
                 if _may_signal(watcher, quiet_end_s - now_s, due_s - now_s):
-                    was_quiet = time.time() - watcher.written_s >= QUIET_S
+                    is_quiet = time.time() - watcher.written_s >= QUIET_S
+                    watcher.was_stopped_between_saves = is_quiet and not codes
                     _broadcast(links, STOP)
                     stopped_s = time.time()
                     check_s = math.inf
@@ -221,7 +221,7 @@ class SupervisedAttempt:
             if self._must_end.is_set() or now_s > max(last_s, earliest_kill_s):
                 log.warning("the program is killed; --signal-lead sets its time to save and exit")
                 break
-        watcher.has_exited_cleanly = was_quiet and n_clean == len(links)
+        watcher.has_exited_cleanly = n_clean == len(links)
         if failures := set(codes.values()) - set(_STATES):
             # Losing a peer is only a consequence of another failure. Of the other codes, take the
             # highest, since a death by signal (above 128) is the likeliest cause.

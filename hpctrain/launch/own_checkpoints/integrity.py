@@ -29,6 +29,8 @@ _LENGTH_BYTES = 8  # a safetensors file begins with the length of its header
 _MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 _MARKER = re.compile(r"\.metadata|[._]?(completed?|done|(commit_)?success)(\.txt)?", re.IGNORECASE)
 _MEGATRON_MARKER = "latest_checkpointed_iteration.txt"
+_MASKED_SHARD = re.compile(r"(?<![a-z])(rank|part|shard)[-_]?N|N-of-?N|\.distcp$")
+_SCORE = re.compile(r"\d\.\d")
 
 
 def describe_damage(save: Save, record: SaveRecord) -> str:
@@ -63,7 +65,7 @@ def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save])
     """Name a marker or large file that earlier saves have and this one lacks, or "". Local."""
     if any(map(_is_marked_complete, save)):
         return ""
-    if any(map(_is_marked_complete, previous)) or _list_markers(previous) - _list_markers(save):
+    if lacks_marker(save, previous):
         return "it has no completion marker"
     if len(same_world_size) < 2:
         return ""
@@ -90,6 +92,20 @@ def describe_missing(save: Save, predecessors: list[Save]) -> str:
     return ""
 
 
+def lacks_only_companions(save: Save, predecessors: list[Save]) -> bool:
+    """Return True if a save has weights, and the marker and shards of those before it. Local.
+
+    Any other file is a "companion", such as a second copy that only a good score earns.
+    """
+    previous = predecessors[0]
+    if lacks_marker(save, previous):
+        return False
+    if _get_largest_size(save) < LARGE_SHARE * _get_largest_size(previous):
+        return False
+    shards = reduce(and_, (_count_shards(_drop_copies(other, save)) for other in predecessors))
+    return shards <= Counter(name for name, size in _list_sizes(save) if size)
+
+
 def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
     """Describe a checkpoint folder that was only partly overwritten, or return "". Local."""
     if entry.kind != FOLDER_KIND or entry.is_outlived or entry.n_large > entry.outlived_n_large:
@@ -105,6 +121,43 @@ def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
 def mask_numbers(name: str) -> str:
     """Replace the steps, ranks and hashes in a name with N. Local, pure."""
     return re.sub(r"[\da-f][\da-f-]{7,}|\d+(\.\d+)?", "N", name)
+
+
+def list_masks(name: str) -> set[str]:
+    """Return a name's forms without numbers, of which the names of a series share one. Pure."""
+    # A name such as ep0-ba1000 looks like a hash, and ep0-ba900 does not.
+    return {mask_numbers(name), re.sub(r"\d+", "N", name)}
+
+
+def _drop_copies(earlier: Save, save: Save) -> Save:
+    """Return the matches of an earlier save that are shards, or have a counterpart in `save`."""
+    masks = {mask for match in save for mask in list_masks(match.path)}
+    kept = []
+    for match in earlier:
+        name = os.path.basename(match.path)
+        is_shard = _MASKED_SHARD.search(mask_numbers(name)) and not _SCORE.search(name)
+        if is_shard or masks & list_masks(match.path):
+            kept.append(match)
+    return kept or earlier  # each attempt may save in a folder with a new name
+
+
+def _count_shards(save: Save) -> Counter[str]:
+    """Count the files that are named as shards, or are large and differ only in a number."""
+    large = _count_large_files(save)
+    names = (name for name, size in _list_sizes(save) if size)
+    return Counter(name for name in names if large[name] > 1 or _MASKED_SHARD.search(name))
+
+
+def _get_largest_size(save: Save) -> int:
+    return max((size for _, size in _list_sizes(save)), default=0)
+
+
+def lacks_marker(save: Save, previous: Save) -> bool:
+    """Return True if a save lacks a completion marker that the previous one has. Local."""
+    if any(map(_is_marked_complete, save)):
+        return False
+    missing = _list_markers(previous) - _list_markers(save)
+    return bool(missing) or any(map(_is_marked_complete, previous))
 
 
 def _is_marked_complete(match: Checkpoint) -> bool:

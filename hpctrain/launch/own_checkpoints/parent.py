@@ -29,7 +29,7 @@ from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV
 
 STOP = "stop"
 CLEAN_EXIT = "clean exit"
-"""Precedes the exit code if the program has answered hpctrain's own signal with code 0."""
+"""Precedes the exit code if the program has exited with 0, which a stop reports as 75."""
 POLL_S = 0.1
 SIGNAL_SPREAD_S = 0.3
 """The time that a scheduler's signal gets to reach all processes of a job."""
@@ -173,7 +173,7 @@ def _watch_program(
             time.sleep(SIGNAL_SPREAD_S)
             if stop.is_signaled and not is_stopping:
                 continue  # the wrapper has exited, but its trainers may still be saving
-            if was_signaled and code == errors.EXIT_COMPLETE:
+            if code == errors.EXIT_COMPLETE:
                 send(link, CLEAN_EXIT)
             # A rank also fails because its peers have died of the signal.
             if was_signaled or stop.is_signaled or (code and is_stopping):

@@ -17,7 +17,7 @@ from hpctrain.runs.checkpoint.atomic_io import write_atomic
 FOLDER_KIND = "/"
 """The `Entry.kind` of a match that is a folder."""
 _FILE = "saves.json"
-_FORMAT = 2
+_FORMAT = 3
 
 Save = list[Checkpoint]
 """The matches that were saved together, such as one file for each rank, in the order of writing."""
@@ -64,6 +64,8 @@ class Entry:
     """`saved_ns` before the match was touched, or 0."""
     repeated_by: int = 0
     """The last attempt that rewrote identical content, as when training starts over."""
+    has_exited_cleanly: bool = False
+    """True if all ranks of the attempt exited with code 0. Format 2 ends before this field."""
 
     @property
     def last_writer(self) -> int:

@@ -154,6 +154,7 @@ def _record_changes(
             entry.repeated_by = attempt
         elif old is None or (attempt and _is_rewritten(match, old)):
             entry = replace(entry, attempt=attempt, ranks=ranks, is_outlived=False)
+            entry.has_exited_cleanly = False
             written.append(match)
             if old and old.attempt == attempt and old.first_ns != entry.first_ns:
                 has_later_save = numbered and record[numbered[-1]].save != old.save
@@ -161,6 +162,7 @@ def _record_changes(
                     entry.is_reused = True
         elif attempt and entry.n_large < old.n_large:  # the match is being deleted
             entry.is_outlived = False
+            entry.has_exited_cleanly = False
         updates[match.path] = entry
     if not written:
         record.entries |= updates

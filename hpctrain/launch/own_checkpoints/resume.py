@@ -51,6 +51,12 @@ def prepare_resume(
     _handle_rejections(choice, options, folder, record)
     if newest:
         log.warning("the newest checkpoint is %s", path)
+        if lack := choice.excused.get(path):
+            _warn(
+                folder,
+                f"{path} is used although {lack}, because the program exited with code 0. If the "
+                "program fails on it, the next attempt uses the previous checkpoint",
+            )
         if rival := find_rival(newest, choice, record):
             _warn(folder, f"{rival}; narrow --checkpoints if that is wrong")
         for match in newest.save:

@@ -41,6 +41,8 @@ class Rejection:
     is_proven: bool
     is_unfinished: bool = False
     """True if the save lacks a marker or a large file, and so is suspect even if outlived."""
+    is_excused: bool = False
+    """True if the save is tried anyway, because it lacks only a companion after a clean exit."""
 
 
 @dataclass
@@ -51,6 +53,8 @@ class Choice:
     numbered: Candidate | None = None
     """The newest usable save that has a counter."""
     rejections: list[Rejection] = field(default_factory=list)
+    excused: dict[str, str] = field(default_factory=dict)
+    """What each usable save lacks, by the path of its match."""
 
 
 def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
@@ -66,7 +70,11 @@ def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
     for item in sorted(candidates, key=lambda item: item in best):  # the best models come last
         if regular and unnumbered and item in best:
             break
-        if inspects and (rejection := _inspect(item, candidates, record)):
+        rejection = _inspect(item, candidates, record) if inspects else None
+        if rejection and rejection.is_excused:
+            choice.excused[item.match.path] = rejection.reason
+            rejection = None
+        if rejection:
             choice.rejections.append(rejection)
         elif item.match.position.unit:
             choice.numbered = item
@@ -145,8 +153,8 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
     """
     if damage := integrity.describe_damage(item.save, record):
         return Rejection(item, damage, is_proven=True)
-    if reason := _describe_unfinished(item, candidates, record):
-        return Rejection(item, reason, is_proven=False, is_unfinished=True)
+    if rejection := _find_unfinished(item, candidates, record):
+        return rejection
     if item is not candidates[0]:
         return None
     entry = item.entry
@@ -165,28 +173,39 @@ def _inspect(item: Candidate, candidates: list[Candidate], record: SaveRecord) -
     if not is_suspect:
         return None
     reason = integrity.describe_partial_rewrite(item.match, entry)
-    reason = reason or integrity.describe_missing(item.save, [other.save for other in predecessors])
-    return Rejection(item, reason, is_proven=False) if reason else None
+    saves = [other.save for other in predecessors]
+    reason = reason or integrity.describe_missing(item.save, saves)
+    if not reason:
+        return None
+    return Rejection(item, reason, is_proven=False, is_excused=_is_excused(item, saves, record))
 
 
-def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: SaveRecord) -> str:
-    """Name a marker or large file that a save lacks compared with earlier saves, or return "".
+def _is_excused(item: Candidate, predecessors: list[Save], record: SaveRecord) -> bool:
+    """Return True if the program has probably left out a save's missing files on purpose."""
+    if record.has_failed or not item.entry.has_exited_cleanly:
+        return False
+    if integrity.describe_partial_rewrite(item.match, item.entry):
+        return False
+    return integrity.lacks_only_companions(item.save, predecessors)
+
+
+def _find_unfinished(
+    item: Candidate, candidates: list[Candidate], record: SaveRecord
+) -> Rejection | None:
+    """Return a rejection if a save lacks a marker or large file of earlier saves, else None.
 
     Only saves with the same name apart from its numbers are compared. Outlived saves are checked
     too.
     """
     is_resumed = item.match.path == record.resumed
     if record.has_failed and not is_resumed:
-        return ""  # allow this save, because the program has failed on another one
+        return None  # allow this save, because the program has failed on another one
     if is_resumed and not record.has_failed and item.entry.attempt != record.attempt:
-        return ""  # the program has already resumed from this save without failing
+        return None  # the program has already resumed from this save without failing
 
     def list_names(save: Save) -> set[str]:
         names = [os.path.basename(match.path) for match in save]
-        # A name such as ep0-ba1000 looks like a hash, and ep0-ba900 does not.
-        without_hashes = {integrity.mask_numbers(name) for name in names}
-        without_digits = {re.sub(r"\d+", "N", name) for name in names}
-        return without_hashes | without_digits
+        return {mask for name in names for mask in integrity.list_masks(name)}
 
     def drop_best(save: Save) -> Save:
         return [match for match in save if not is_best(match)]
@@ -195,10 +214,16 @@ def _describe_unfinished(item: Candidate, candidates: list[Candidate], record: S
     earlier = candidates[candidates.index(item) + 1 :]
     series = [other for other in earlier if name & list_names(drop_best(other.save))]
     if not series or is_best(item.match):
-        return ""
+        return None
     ranks = item.entry.ranks  # 0 if it is unknown
     peers = [drop_best(other.save) for other in series if ranks and other.entry.ranks == ranks]
-    return integrity.describe_unfinished(item.save, drop_best(series[0].save), peers)
+    previous = drop_best(series[0].save)
+    reason = integrity.describe_unfinished(item.save, previous, peers)
+    if not reason:
+        return None
+    has_marker = not integrity.lacks_marker(item.save, previous)
+    is_excused = has_marker and _is_excused(item, peers[:2], record)
+    return Rejection(item, reason, is_proven=False, is_unfinished=True, is_excused=is_excused)
 
 
 def _is_same_series(item: Candidate, other: Candidate) -> bool:

@@ -45,7 +45,9 @@ class SaveWatcher:
         self.changed_s = -math.inf
         """When a match was last seen to change."""
         self.has_exited_cleanly = False
-        """True if all ranks have answered a signal between two saves with exit code 0."""
+        """True if all ranks have exited with code 0, by themselves or upon a signal."""
+        self.was_stopped_between_saves = False
+        """True if all ranks were running, and none was saving, when the stop signal was sent."""
         self._record = record
         self._pattern = pattern
         self._run = run
@@ -114,8 +116,12 @@ class SaveWatcher:
         with self._lock:
             record = self._record
             self.poll(is_final=True)
-            if code == errors.EXIT_COMPLETE or self.has_exited_cleanly:
+            is_complete = code == errors.EXIT_COMPLETE
+            if is_complete or (self.has_exited_cleanly and self.was_stopped_between_saves):
                 self._mark_outlived(math.inf)
+            for entry in record.entries.values():
+                if entry.attempt == record.attempt:
+                    entry.has_exited_cleanly = is_complete or self.has_exited_cleanly
             newest = choose_checkpoint(record).newest
             last = choose_checkpoint(record, inspects=False).newest
             has_saved = last is not None and last.entry.attempt == record.attempt

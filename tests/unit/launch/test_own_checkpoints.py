@@ -13,7 +13,7 @@ from hpctrain.control.stop_request import walltime_safety_margin_s
 from hpctrain.errors import DataError, NewerFormatError
 from hpctrain.launch.own_checkpoints import stop_times
 from hpctrain.runs.resume_warnings import read_resume_warnings
-from tests.support.drawn_layouts import DisturbedDraw, Draw
+from tests.support.drawn_layouts import CompanionDraw, DisturbedDraw, Draw
 from tests.support.saving_program import SavingProgram, count_poll_calls, make_zip
 
 pytestmark = pytest.mark.slow
@@ -49,6 +49,11 @@ def test_a_kill_at_any_write_loses_at_most_the_checkpoint_being_written(seed):
 @pytest.mark.parametrize("seed", [*range(40), 268, 374, 433, 655, 1000, 3877])
 def test_logs_touches_pauses_and_empty_files_lose_no_further_checkpoint(seed):
     DisturbedDraw(seed).check()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_clean_exit_loses_no_whole_checkpoint(seed):
+    CompanionDraw(seed).check()
 
 
 @pytest.mark.parametrize(
@@ -373,7 +378,7 @@ def test_polling_does_not_reread_old_checkpoints(pattern, calls_per_old_save):
     assert count_poll_calls(pattern, n_saves=11, n_files=20) <= alone + 10 * calls_per_old_save
 
 
-@pytest.mark.parametrize(("text", "error"), [('{"format": 3}', NewerFormatError), ("{", DataError)])
+@pytest.mark.parametrize(("text", "error"), [('{"format": 4}', NewerFormatError), ("{", DataError)])
 def test_an_unreadable_saves_json_is_named_in_the_error(text, error):
     program = start()
     program.write("runs/train/saves.json", text.encode())
@@ -498,6 +503,7 @@ def test_a_record_of_format_1_keeps_the_order_of_its_checkpoints():
     record = json.loads(path.read_text())
     for entry in record["entries"].values():
         del entry["checksums"], entry["original_ns"], entry["repeated_by"]
+        del entry["has_exited_cleanly"]
     path.write_text(json.dumps(record | {"format": 1}))
     program.start()
     program.touch("out/a.pt out/b.pt")
@@ -529,3 +535,59 @@ def test_an_emptied_file_is_refused_despite_an_old_done_marker():
     program.write("out/model.pt", b"", pause_s=10)
     with pytest.raises(DataError, match="model.pt is cut short"):
         program.restart()
+
+
+def stop_cleanly_without(missing, kept, pause_s=10, pattern="out/*"):
+    """Save three times, the last time without some files. A # in a name stands for the step."""
+    program = start(pattern)
+    for step, names in enumerate([f"{kept} {missing}", f"{kept} {missing}", kept], 1):
+        for name in names.replace("#", f"step={step}").split():
+            program.write(f"out/{name}", None if name.endswith(".pt") else b"{}")
+        program.wait(pause_s)
+    program.watcher.has_exited_cleanly = True
+    return program
+
+
+@pytest.mark.parametrize("pause_s", [0, 10])
+@pytest.mark.parametrize(
+    ("missing", "kept", "pattern"),
+    [
+        ("#-loss=0.5.pt", "#.pt", "out/*"),
+        ("top/#.pt", "all/#.pt", "out/*/*"),
+        ("#/ema.pt", "#/rank0.pt #/rank1.pt", "out/*"),
+        ("#-top/rank0.pt #-top/rank1.pt", "#/rank0.pt #/rank1.pt", "out/*"),
+        ("#-loss=0.5-rank0.pt #-loss=0.5-rank1.pt", "#-rank0.pt #-rank1.pt", "out/*"),
+    ],
+)
+def test_after_a_clean_exit_a_save_without_a_companion_is_used_until_it_fails(
+    missing, kept, pattern, pause_s
+):
+    program = stop_cleanly_without(missing, kept, pause_s, pattern)
+    assert "step=3" in program.restart(75)
+    assert "although it lacks" in warnings(program)
+    assert "step=3" in program.restart(), "a kill is not the checkpoint's fault"
+    assert not program.list_moved()
+    assert "step=2" in program.restart(1)
+
+
+@pytest.mark.parametrize(
+    ("missing", "kept"),
+    [
+        ("#-rank1.pt #-top.pt", "#-rank0.pt"),
+        ("#-optimizer-rank0.pt #-optimizer-rank1.pt", "#-rank0.pt #-rank1.pt"),
+        ("#/1.pt", "#/0.pt"),
+        ("#/optimizer/0.pt #/optimizer/1.pt", "#/model.pt"),
+        ("#/ema.pt #/DONE", "#/model.pt"),
+        ("#.done", "#.pt"),
+        ("#/model.pt", "#/config.json"),
+    ],
+)
+def test_a_clean_exit_excuses_no_missing_shard_marker_or_weights(missing, kept):
+    assert "step=2" in stop_cleanly_without(missing, kept).restart(75)
+
+
+@pytest.mark.parametrize("code", [1, 75, 137, None])
+def test_a_missing_companion_rejects_a_save_unless_all_ranks_have_exited_with_0(code):
+    program = stop_cleanly_without("#-top.pt", "#.pt")
+    program.watcher.has_exited_cleanly = False
+    assert "step=2" in program.restart(code)

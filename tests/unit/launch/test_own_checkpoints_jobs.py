@@ -194,3 +194,13 @@ def test_the_checkpoints_option_is_refused_for_a_script_that_calls_track(monkeyp
     monkeypatch.setenv("HPCTRAIN_STOP_SIGNAL", "TERM")
     with pytest.raises(UsageError, match="leave out --checkpoints"):
         open_and_lock_run_folder("run", RUN, "auto", None).__enter__()
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_a_preemption_is_a_clean_exit_only_if_all_ranks_exit_with_0(code, start_ranks):
+    programs = [f"trap 'echo >1.pt; exit {each}' TERM; {IDLE}" for each in (0, code)]
+    parents = start_ranks(*programs)
+    for parent in parents:
+        os.killpg(parent.pid, signal.SIGTERM)
+    assert wait_for(parents) == [75, 75]
+    assert read_record(RUN).entries["1.pt"].has_exited_cleanly == (code == 0)
