@@ -8,7 +8,8 @@ in `callbacks/`, beside the checks of their versions.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import timedelta
 from operator import attrgetter, methodcaller
 from types import FrameType
@@ -389,3 +390,31 @@ def profiler_start_methods() -> list[tuple[type, str]]:
 
     others = (profiler.emit_nvtx, profiler.emit_itt, profiler_legacy.profile)
     return [(profiler.profile, "_prepare_trace"), *((cls, "__enter__") for cls in others)]
+
+
+@contextmanager
+def call_before_compiling(callback: Callable[[], None]) -> Iterator[None]:
+    """Inside a `with` block, call a function whenever `torch.compile` is about to trace. Local."""
+    from torch._dynamo.callback import callback_handler as handler
+
+    def on_start(*_: object) -> None:
+        callback()
+
+    handler.register_start_callback(on_start)
+    try:
+        yield
+    finally:
+        # The callback may end the block while torch iterates over the old list.
+        handler.start_callbacks = [each for each in handler.start_callbacks if each is not on_start]
+
+
+def has_readable_values(value: object) -> bool:
+    """Return True for a dense, local tensor that is not being traced or transformed. Local."""
+    if not isinstance(value, Tensor) or value.layout != torch.strided:
+        return False
+    is_wrapper = hasattr(value, "__tensor_flatten__")  # such as a DTensor
+    if is_wrapper or value.is_nested or value.is_meta or value.is_quantized:
+        return False
+    if torch._C._are_functorch_transforms_active() or torch._C._is_tracing():
+        return False
+    return not (value.is_cuda and torch.cuda.is_current_stream_capturing())

@@ -10,6 +10,7 @@ kill is an exception on all ranks, after which nothing is saved.
 At one world size, a script must end with the bits of the same script without hpctrain. After a
 change of size, it must end where the plain script ends, and keep the learning rate in its range.
 At any size, a whole epoch sees each sample once, and every rank has its own noise.
+Every third seed also draws a loop over untracked data, which must warn exactly if it restarts.
 """
 
 import contextlib
@@ -37,6 +38,12 @@ from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.random_sources import SOURCES, RandomSource
 from tests.support.resuming import mlp
+from tests.support.untracked_streams import (
+    CONTINUING,
+    RESTARTING,
+    has_warned_of_restart,
+    train_on_stream,
+)
 
 PEAK = 0.05
 
@@ -108,6 +115,8 @@ class Script:
     first_step: int
     sources: tuple[str, str]
     """The generator that all ranks seed alike and shuffle with, and one that is seeded by rank."""
+    side_read: str | None
+    """How the script reads an untracked loader before each shuffle."""
 
 
 def draw_script(seed):
@@ -141,6 +150,7 @@ def draw_script(seed):
         rerun=Job(next(sizes)),
         first_step=rng.choice([0, 0, 1]),
         sources=tuple(rng.sample(SOURCES, 2)),
+        side_read=rng.choice([None, "peek", "pass"]),
     )
 
 
@@ -227,7 +237,7 @@ class Launch:
     def run_epochs(self, stage):
         for epoch in self.epochs(stage.epochs * (1 + stage.breaks)):
             self.loader.sampler.set_epoch(epoch)
-            self.order = self.shared.permutation(self.script.samples)
+            self.shuffle()
             self.seen = []
             self.tick()
             self.model[0].bias.detach().mul_(0.9)  # a resumed epoch repeats this line
@@ -251,7 +261,7 @@ class Launch:
                 self.loader.sampler.set_epoch(epoch)
                 yield from self.loader
 
-        self.order = self.shared.permutation(self.script.samples)
+        self.shuffle()
         batches = endless()
         n_steps = stage.epochs * self.epoch_steps
         for step in self.count_steps(n_steps * (1 + stage.breaks)):
@@ -260,6 +270,14 @@ class Launch:
                 del batches  # hpctrain warns of an iterator that outlives its loop
                 if stage.breaks:
                     break
+
+    def shuffle(self):
+        untracked = DataLoader(range(6), 2, shuffle=True)
+        if self.script.side_read == "peek":
+            next(iter(untracked))
+        elif self.script.side_read == "pass":
+            list(untracked)
+        self.order = self.shared.permutation(self.script.samples)
 
     def count_steps(self, count):
         first = self.script.first_step
@@ -326,6 +344,8 @@ def find_fault(script, out, counts):
         counts["killed" if job.dies_at else "stopped"] += 1
     plain = launch(script, Job(job.ranks))
     warned = [text for category, text in read_resume_warnings(out) if category == "changed"]
+    if has_warned_of_restart(out):
+        return "false warning of restarted data"
 
     rerun = launch(script, script.rerun, out)
     if rerun.rates or rerun.weights != outcome.weights:
@@ -363,6 +383,19 @@ def compare_ends(script, outcome, plain, warned):
     return next((f"false warning: {text}" for text in warned if "after the last" not in text), None)
 
 
+def find_stream_fault(seed, out, counts):
+    """Interrupt a loop over untracked data, which must warn exactly if its data has restarted."""
+    rng = random.Random(f"stream {seed}")
+    name = rng.choice(sorted(RESTARTING | CONTINUING))
+    source = rng.choice(SOURCES)
+    ranks = rng.choice([1, 1, 2])
+    for stop_after in (rng.randint(3, 12), None):
+        train_on_stream(out, name, stop_after, source=source, ranks=ranks)
+    has_warned = has_warned_of_restart(out)
+    counts["restarted streams" if name in RESTARTING else "continued streams"] += 1
+    return None if has_warned == (name in RESTARTING) else f"{name}: warned is {has_warned}"
+
+
 # The search of the heap for unsaved schedulers would take a third of the time, and find none.
 @mock.patch.object(InstanceFinder, "find_new", list)
 def check_seeds(seeds):
@@ -373,6 +406,8 @@ def check_seeds(seeds):
             warnings.simplefilter("ignore")
             try:
                 fault = find_fault(draw_script(seed), Path(folder, "run"), counts)
+                if seed % 3 == 0:
+                    fault = fault or find_stream_fault(seed, Path(folder, "stream"), counts)
             except RankError as error:
                 fault = repr(error.__cause__)
             except AssertionError as error:

@@ -8,6 +8,7 @@ from torch.optim import Optimizer
 
 from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
+from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
 from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
@@ -17,12 +18,13 @@ from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 class ScriptChecks(LoopListener):
     """Warns about state that a resume would lose, until the run closes. Local."""
 
-    def __init__(self, manager: ResumeManager) -> None:
+    def __init__(self, manager: ResumeManager, rank: int) -> None:
         self._state = state = manager.state
         self._position = manager.position
         self._warn = manager.warnings.warn
         self.untracked = UnsavedStateChecker(state, manager.warnings)
         manager.lock.exit_stack.callback(self.untracked.close)
+        self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
         held = [*state.objects.values(), *state.optimizers]
         self._carried = CarriedNumbersCheck(held, state.loaders.values(), self._warn)
         for loader in state.loaders.values():
@@ -35,6 +37,8 @@ class ScriptChecks(LoopListener):
         self._carried.begin_loop(counts_steps=counts_steps)
 
     def on_batch(self, loader: object) -> None:
+        if self._restarted.is_active:
+            self._restarted.on_batch(loader)
         if loader in self._carried.due:
             self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
 
@@ -50,6 +54,10 @@ class ScriptChecks(LoopListener):
 
     def on_epoch_end_or_save(self) -> None:
         self.untracked.check_new_objects()
+        self._restarted.record()
+
+    def on_stop_or_join(self) -> None:
+        self._restarted.finish()
 
     def on_unsaved_optimizer_step(self, optimizer: Optimizer) -> None:
         self.untracked.on_unsaved_optimizer_step(optimizer, self._position.step)

@@ -332,7 +332,7 @@ class LoopHandle:
             before_end=self._context.equalize_replicas,
             build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
         )
-        manager.listener = ScriptChecks(manager)
+        manager.listener = ScriptChecks(manager, self.rank)
         self._context.resume_manager = manager
         if self.rank == 0:
             folder = manager.lock.run.folder  # copied, so that its writer can be freed

@@ -8,12 +8,9 @@ from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
-from torch.utils.data import DataLoader
-
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
-from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
@@ -88,6 +85,8 @@ class LoopCheckpoints:
         """The loop and loader position at the last checkpoint."""
         self.has_unsaved_update = False
         """True if an optimizer has stepped since the last checkpoint."""
+        self.first_inputs = ""
+        """The entry of `LoopRecord` with this name, which `RestartedDataCheck` keeps up to date."""
 
     def resume(self, kept: KeptBytes) -> None:
         """Restore the run folder's checkpoint, if it has one. Collective."""
@@ -127,6 +126,7 @@ class LoopCheckpoints:
         self.setup.warn_of_changes(record)
         self._position.loops.load_record(record)
         self.worker_starts.load_record(record)
+        self.first_inputs = record.get("first_inputs", "")
         self._saved_point = self._position.resume_point
         for optimizer in state.optimizers:
             # Otherwise schedulers warn if the resumed epoch has no batch before their step.
@@ -136,8 +136,7 @@ class LoopCheckpoints:
         """Observe where data loaders draw random numbers, until `patches` is closed. Local."""
         replay = self.random_replay
         self.worker_starts.watch(patches)
-        observer = observe_method(DataLoader, torch_compat.GET_ITERATOR, replay.start_loader)
-        patches.enter_context(observer)
+        patches.callback(replay.untracked_loaders.close)
         for name, loader in self._state.loaders.items():
             loader.after_pass = partial(replay.visit, f"after_pass.{name}")
             patches.callback(setattr, loader, "after_pass", None)
@@ -175,6 +174,7 @@ class LoopCheckpoints:
     def note_update(self) -> None:
         """Note that a saved optimizer has stepped. Local."""
         self.has_unsaved_update = True
+        self.random_replay.untracked_loaders.release_iterators()
 
     def note_loop_end(self) -> None:
         """Note that an outermost loop has run to its end. Local."""
@@ -288,6 +288,8 @@ class LoopCheckpoints:
         parts[_RANDOM_MARKS] = self.random_replay.state()
         record |= self.setup.checkpoint_entries()
         record |= self.worker_starts.checkpoint_entries()
+        if self.first_inputs:
+            record["first_inputs"] = self.first_inputs
         record["after_loop"] = after_loop
         if self._phase is Phase.JOINING:
             record["at_join"] = True

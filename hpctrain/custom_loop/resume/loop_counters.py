@@ -54,6 +54,11 @@ class ResumableLoopCounters:
         return self._indices[0] if self._indices else 0
 
     @property
+    def last_loop_index(self) -> int:
+        """The current epoch or step number of the loop that began last."""
+        return self._indices[-1] if self._indices else 0
+
+    @property
     def has_begun(self) -> bool:
         """True if the script has reached a loop in this job."""
         return self.next_loop > 0

@@ -20,5 +20,8 @@ class LoopListener:
     def on_epoch_end_or_save(self) -> None:
         """Note an epoch's end or a checkpoint; both are rare enough for slow checks."""
 
+    def on_stop_or_join(self) -> None:
+        """Note that this job trains no further."""
+
     def on_unsaved_optimizer_step(self, optimizer: Optimizer) -> None:
         """Note the step of an optimizer that is in no checkpoint."""

@@ -38,3 +38,5 @@ class LoopRecord(TypedDict, total=False):
     """JSON: the order of the parameters in each DDP wrapper's buckets."""
     started_loaders: str
     """JSON: the loaders that have started persistent workers."""
+    first_inputs: str
+    """JSON: checksums of the inputs with which the latest jobs began on rank 0."""

@@ -15,16 +15,15 @@ it, the seeding of the relaunched script decides.
 from __future__ import annotations
 
 import json
-import threading
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from hpctrain.custom_loop.resume import generators
 from hpctrain.custom_loop.resume.generators import LIBRARIES, SHARED
+from hpctrain.custom_loop.resume.untracked_loaders import READ, UntrackedLoaders
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -33,10 +32,9 @@ _CHECKPOINT = "checkpoint"
 _LOOP_END = "after_loop."
 _MAX_LOOP_ENDS = 4
 """A script may run thousands of loops, and each mark takes up to 20 kB per rank."""
-_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 _Snapshot = dict[str, bytes]
-"""The state of each generator, by its name."""
+"""The state of each generator, by its name. `UntrackedLoaders` adds its own entries."""
 
 
 class RandomReplay:
@@ -54,7 +52,7 @@ class RandomReplay:
         self._comm = comm
         self._objects = objects
         self._gpu = gpu
-        self._thread = threading.get_ident()
+        self.untracked_loaders = UntrackedLoaders(self._find_generators)
         self._marks: dict[str, _Snapshot] = {}
         self._uses_marks = True
         self._is_replaying = False
@@ -73,6 +71,7 @@ class RandomReplay:
             self._replay(mark)
         elif self._uses_marks:
             self._marks[mark] = self._take_snapshot()
+        self.untracked_loaders.follow_mark(self._marks.get(mark, {}))
 
     def visit_loop_end(self, loop: int) -> None:
         """Visit the mark after a loop, and discard those of loops that are long past. Local."""
@@ -108,6 +107,7 @@ class RandomReplay:
         """Take the result of `state` from a checkpoint; it is empty if that has none. Local."""
         self._is_replaying = True
         self._resumed_step = step
+        self.untracked_loaders.resumed_step = step
         self._is_resized = saved_size != self._comm.size
         marks = self._of_rank_0 if self._is_resized else self._marks
         for key, placed in saved.tensors.items():
@@ -119,6 +119,7 @@ class RandomReplay:
     def end_replay(self) -> None:
         """Record marks again, because the script has reached the checkpoint's place. Local."""
         self._is_replaying = False
+        self.untracked_loaders.resumed_step = None
 
     def observe_seeding(self) -> None:
         """Note which generators the script has seeded alike, if the replay needs that. Collective.
@@ -138,23 +139,6 @@ class RandomReplay:
             self._of_rank_0[_CHECKPOINT] = {name: bytes.fromhex(text) for name, text in received}
         self._replay(_CHECKPOINT)
 
-    def start_loader(self, start: Callable[..., Any], loader: Any, /) -> Any:
-        """Create a `DataLoader`'s iterator, with new seeds if a replay would repeat data. Local.
-
-        An untracked loader restarts at its first batch, so the first job's seeds would make every
-        job train on the same samples.
-        """
-        if not self._is_replaying or threading.get_ident() != self._thread:
-            return start(loader)
-        is_tracked = hasattr(loader, "first_batch")
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        uses_seeds = loader.num_workers or isinstance(sampler, _RANDOM_SAMPLERS)
-        if uses_seeds and not is_tracked and torch.is_grad_enabled():
-            for name, generator in self._find_generators().items():
-                if name.removeprefix(SHARED) == "torch" or generator is loader.generator:
-                    generators.branch_off(generator, f"loader at step {self._resumed_step}")
-        return start(loader)
-
     def _replay(self, mark: str) -> None:
         """Set the generators to a mark's states, if the checkpoint has that mark."""
         if mark not in self._of_rank_0:
@@ -171,7 +155,8 @@ class RandomReplay:
         for name, generator in self._find_generators().items():
             if rank > 0 and name in snapshot and not self._stays_equal(mark, name):
                 generators.branch_off(generator, f"rank {rank} at step {self._resumed_step}")
-        self._marks[mark] = self._take_snapshot()
+        reads = {key: state for key, state in snapshot.items() if key.startswith(READ)}
+        self._marks[mark] = reads | self._take_snapshot()
 
     def _stays_equal(self, mark: str, name: str) -> bool:
         if name.startswith(SHARED):

@@ -367,6 +367,7 @@ class ResumeManager:
         for tracked in self.loaders.values():
             tracked.lookahead.restore_loop_rng()
         self.checkpoints.worker_starts.is_training = True
+        self.checkpoints.random_replay.untracked_loaders.release()
         # The script may have changed its objects since `track`, so the first batch restores again.
         self._reach(Place.BATCH)
         self.listener.on_batch(loader)
@@ -465,6 +466,7 @@ class ResumeManager:
             SystemExit: with code 75.
             WriteError: the checkpoint could not be written.
         """
+        self.listener.on_stop_or_join()
         self._save_final_checkpoint()
         reason = stop_request.describe_stop_reason(self._stops.stop_reason)
         advice = "its checkpoint is good: the same command resumes from there"
@@ -543,6 +545,8 @@ class ResumeManager:
         self._stops.announce_loop_end()
         # Do not count the wait for the other ranks as checkpoint time.
         self._timer.end_script_work()
+        if at_join:
+            self.listener.on_stop_or_join()
         if at_join and self.checkpoints.begin_join():
             self.warnings.warn(
                 "changed",

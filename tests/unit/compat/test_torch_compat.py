@@ -315,3 +315,19 @@ def test_no_other_module_uses_a_private_name_of_torch():
                 if is_of_torch or (is_foreign and node.attr in private):
                     uses.append(f"{file.relative_to(PACKAGE)}:{node.lineno}: {source}")
     assert not uses
+
+
+@pytest.mark.slow
+def test_a_callback_precedes_compilations_only_inside_its_block():
+    calls = []
+    with compat.call_before_compiling(lambda: calls.append(1)):
+        torch.compile(lambda x: x + 1, backend="eager")(torch.ones(1))
+    torch.compile(lambda x: x + 2, backend="eager")(torch.ones(1))
+    assert calls == [1]
+
+
+def test_only_ordinary_tensors_have_readable_values():
+    ones = torch.ones(2)
+    assert compat.has_readable_values(ones)
+    assert not any(map(compat.has_readable_values, [1, ones.to_sparse(), ones.to("meta")]))
+    assert not torch.vmap(lambda x: x * compat.has_readable_values(x))(ones).any()

@@ -1,6 +1,7 @@
 """A resumed script shuffles as it did, and its ranks' generators stay equal or apart."""
 
 import contextlib
+import itertools
 import random
 
 import pytest
@@ -151,6 +152,51 @@ def test_an_untracked_loader_does_not_repeat_the_samples_of_the_first_job(worker
     (first,) = launch(tmp_path, 1, 2, loop=loop)
     (second,) = launch(tmp_path, 1, loop=loop)
     assert len({sample for sample, _ in first + second}) == N
+
+
+def augment(samples):
+    """Draw more random numbers for some samples than for others."""
+    return torch.rand(sum(samples)).sum() + sum(random.random() for _ in range(sum(samples)))
+
+
+def shuffles_after_reading(n_batches, ranks=(0, 1, 2), **options):
+    def loop(track, source, loader):
+        untracked = DataLoader(range(40), 8, shuffle=True, collate_fn=augment, **options)
+        for _ in track.epochs(3):
+            if track.rank in ranks:
+                list(itertools.islice(untracked, n_batches))
+            order = source.permutation(100)
+            for step in track.steps(N):
+                yield order[step]
+
+    return loop
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loop", "name", "ranks"),
+    [
+        (shuffles_after_reading(1), "torch", 1),
+        (shuffles_after_reading(3), "python", 1),
+        (shuffles_after_reading(None, num_workers=1, persistent_workers=True), "torch", 1),
+        (shuffles_after_reading(3, ranks=[0]), "torch", 2),
+        (shuffles_after_reading(3, ranks=[1]), "torch", 2),
+    ],
+    ids=["peek", "some batches", "persistent workers", "only rank 0", "only rank 1"],
+)
+def test_reading_an_untracked_loader_does_not_change_a_shuffle(loop, name, ranks, tmp_path):
+    expected = launch(tmp_path / "whole", ranks, loop=loop, name=name)
+    jobs = [launch(tmp_path / "parts", ranks, stop, loop=loop, name=name) for stop in (5, 1, None)]
+    for rank in range(ranks):
+        assert [step for job in jobs for step in job[rank]] == expected[rank]
+
+
+@pytest.mark.slow
+def test_a_shuffle_after_an_untracked_loader_stays_on_another_world_size(tmp_path):
+    loop = shuffles_after_reading(3)
+    (expected,) = launch(tmp_path / "whole", 1, loop=loop)
+    (first,) = launch(tmp_path / "parts", 1, 5, loop=loop)
+    assert launch(tmp_path / "parts", 2, loop=loop) == [expected[len(first) :]] * 2
 
 
 def test_only_an_unsaved_list_shuffled_in_place_across_epochs_gets_a_warning(tmp_path):

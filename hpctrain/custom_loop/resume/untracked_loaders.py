@@ -1,0 +1,129 @@
+"""Gives an untracked `DataLoader` new samples in each job, without changing the script's draws.
+
+Such a loader restarts at its first batch, so a replay reseeds torch for it. The script may shuffle
+by hand afterward, so the generators then get the states that the original read has left.
+"""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import weakref
+import zlib
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+
+from hpctrain.custom_loop.core.method_patches import observe_method
+from hpctrain.custom_loop.resume import generators
+
+READ = "read."
+"""The prefix of this module's entries in a mark's snapshot."""
+_RANDOM_SAMPLERS = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
+_MAX_PASSES = 32
+"""The passes that are recorded after one mark. A script may begin one in every step."""
+_SEEDED_READS = 2
+"""A loader draws its seeds in `iter` and in the first `next`."""
+
+
+@dataclass
+class _Pass:
+    number: int
+    generator: torch.Generator | None
+    iterator: Callable[[], object] = lambda: None
+    n_reads: int = 0
+    before: dict[str, bytes] = field(default_factory=dict)
+    """The generators' states before the last read that draws seeds."""
+
+
+class UntrackedLoaders:
+    """Records and replays how loaders change the generators between a mark and a step. Local."""
+
+    def __init__(self, find_generators: Callable[[], dict[str, Any]]) -> None:
+        self._find_generators = find_generators
+        self._thread: int | None = threading.get_ident()
+        self._record: dict[str, bytes] = {}
+        self._n_passes = 0
+        self._patches = ExitStack()
+        self._iterator_patches = ExitStack()
+        self.resumed_step: int | None = None
+        """The checkpoint's step during a replay, and otherwise None."""
+
+    def follow_mark(self, snapshot: dict[str, bytes]) -> None:
+        """Observe the loaders from here on, with a mark's snapshot as the record."""
+        if threading.get_ident() != self._thread:
+            return
+        self.release()
+        self._record = snapshot
+        self._n_passes = 0
+        self._patches.enter_context(observe_method(DataLoader, "__iter__", self._start))
+        self._patches.enter_context(self._iterator_patches)
+
+    def release_iterators(self) -> None:
+        """Stop recording the passes that have begun, because the script trains on them."""
+        if self.resumed_step is None:
+            self._iterator_patches.close()
+
+    def release(self) -> None:
+        """Observe nothing until the next mark."""
+        self._patches.close()
+
+    def close(self) -> None:
+        """Ignore later marks too, such as the end of an abandoned loop."""
+        self._thread = None
+        self.release()
+
+    def _start(self, start: Callable[..., Any], loader: Any, /) -> Any:
+        if threading.get_ident() != self._thread or hasattr(loader, "first_batch"):
+            return start(loader)
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        uses_seeds = loader.num_workers or isinstance(sampler, _RANDOM_SAMPLERS)
+        is_full = self._n_passes >= _MAX_PASSES and self.resumed_step is None
+        if is_full or not uses_seeds or not torch.is_grad_enabled():
+            return start(loader)
+        self._n_passes += 1
+        current = _Pass(self._n_passes, loader.generator)
+        iterator = self._read(current, start, loader)
+        can_be_patched = inspect.isfunction(type(iterator).__next__)
+        if can_be_patched and current.number <= _MAX_PASSES:
+            current.iterator = weakref.ref(iterator)
+            fetch = partial(self._fetch, current)
+            self._iterator_patches.enter_context(observe_method(type(iterator), "__next__", fetch))
+        return iterator
+
+    def _fetch(self, current: _Pass, fetch: Callable[..., Any], iterator: Any, /) -> Any:
+        if iterator is not current.iterator() or threading.get_ident() != self._thread:
+            return fetch(iterator)
+        return self._read(current, fetch, iterator)
+
+    def _read(self, current: _Pass, read: Callable[..., Any], source: Any) -> Any:
+        found = self._find_generators()
+        current.n_reads += 1
+        if current.n_reads <= _SEEDED_READS:
+            current.before = {name: generators.get_state(rng) for name, rng in found.items()}
+            for name, generator in found.items():
+                is_torch = name.removeprefix(generators.SHARED) == "torch"
+                if self.resumed_step is not None and (is_torch or generator is current.generator):
+                    generators.branch_off(generator, f"loader at step {self.resumed_step}")
+        try:
+            return read(source)
+        finally:
+            for name in sorted(found.keys() & current.before.keys()):
+                self._record_or_restore(current, name, found[name])
+
+    def _record_or_restore(self, current: _Pass, name: str, generator: Any) -> None:
+        """Handle a generator after a read. Of the reads without seeds, only the last is kept."""
+        key = f"{READ}{current.number}.{min(current.n_reads, _SEEDED_READS + 1)}.{name}"
+        before = current.before[name]
+        # At another world size, rank 0's record applies only to generators that equal rank 0's.
+        label = f"{current.n_reads} {zlib.crc32(before)} ".encode()
+        if self.resumed_step is None:
+            after = generators.get_state(generator)
+            self._record[key] = label if after == before else label + after
+        elif self._record.get(key, b"").startswith(label):
+            generators.set_state(generator, self._record[key].removeprefix(label) or before)
