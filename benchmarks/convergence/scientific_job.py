@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import subprocess
 import tempfile
 import venv
@@ -75,6 +76,7 @@ def write_task(home: Path, climate: xarray.Dataset) -> None:
     config = home / "fields.toml"
     text = config.read_text()
     text = text.replace("ostia_monthly.nc:surface_temperature", "tas_*.nc:air_temperature")
+    text = re.sub(r"(?m)^(history|predict_change) = .*\n", "", text)
     config.write_text(text.replace("batch_global = 6", "batch_global = 16"))
 
 
