@@ -94,22 +94,33 @@ class UntrackedLoaders:
             current.iterator = weakref.ref(iterator)
             fetch = partial(self._fetch, current)
             self._iterator_patches.enter_context(observe_method(type(iterator), "__next__", fetch))
+        else:
+            self._reseed(current)  # the first `next` may draw the order unobserved
         return iterator
 
     def _fetch(self, current: _Pass, fetch: Callable[..., Any], iterator: Any, /) -> Any:
-        if iterator is not current.iterator() or threading.get_ident() != self._thread:
+        if iterator is not current.iterator():
             return fetch(iterator)
-        return self._read(current, fetch, iterator)
+        if threading.get_ident() == self._thread:
+            return self._read(current, fetch, iterator)
+        # A prefetching thread draws at unknown moments, so there is no state to return to.
+        current.iterator = lambda: None
+        self._reseed(current)
+        return fetch(iterator)
+
+    def _reseed(self, current: _Pass) -> None:
+        if self.resumed_step is None:
+            return
+        for name, generator in self._find_generators().items():
+            if name.removeprefix(generators.SHARED) == "torch" or generator is current.generator:
+                generators.branch_off(generator, f"loader at step {self.resumed_step}")
 
     def _read(self, current: _Pass, read: Callable[..., Any], source: Any) -> Any:
         found = self._find_generators()
         current.n_reads += 1
         if current.n_reads <= _SEEDED_READS:
             current.before = {name: generators.get_state(rng) for name, rng in found.items()}
-            for name, generator in found.items():
-                is_torch = name.removeprefix(generators.SHARED) == "torch"
-                if self.resumed_step is not None and (is_torch or generator is current.generator):
-                    generators.branch_off(generator, f"loader at step {self.resumed_step}")
+            self._reseed(current)
         try:
             return read(source)
         finally:

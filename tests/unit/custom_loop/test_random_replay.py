@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -146,6 +147,26 @@ def test_an_untracked_loader_does_not_repeat_the_samples_of_the_first_job(worker
     def loop(track, source, loader):
         batches = iter(DataLoader(range(10_000), shuffle=True, num_workers=workers))
         next(batches)  # which draws the order before the loop
+        for _ in track.steps(N):
+            yield int(next(batches))
+
+    (first,) = launch(tmp_path, 1, 2, loop=loop)
+    (second,) = launch(tmp_path, 1, loop=loop)
+    assert len({sample for sample, _ in first + second}) == N
+
+
+class GeneratorLoader(DataLoader):
+    def _get_iterator(self):
+        return (batch for batch in super()._get_iterator())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [DataLoader, GeneratorLoader])
+def test_a_loader_that_a_thread_prefetches_gets_new_samples_too(kind, tmp_path):
+    def loop(track, source, loader):
+        batches = iter(kind(range(10_000), shuffle=True))
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(next, batches).result()
         for _ in track.steps(N):
             yield int(next(batches))
 
