@@ -96,8 +96,8 @@ def test_an_exclusive_run_uses_all_cores(
     assert "--cpus-per" not in log  # neither srun nor the run has warned
 
 
-@pytest.mark.parametrize("slurm", mpi_environments.NAMES, indirect=True)
-def test_hydras_ranks_get_their_cores_and_the_warning(slurm: Slurm, site: Site, cores: int) -> None:
+@pytest.mark.parametrize("slurm", ["", *mpi_environments.NAMES], indirect=True)
+def test_mpirun_gives_ranks_cores_and_the_warning(slurm: Slurm, site: Site, cores: int) -> None:
     (site.folder / "job.py").write_text(PROGRAM)
     layout = ["--nodes=2", "--ranks-per-node=2", f"--cpus-per-rank={cores // 2}", "--exclusive"]
     submit = ["hpctrain", "submit", "--scheduler=slurm", "--launcher=mpirun", *layout]

@@ -7,11 +7,14 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.config.loader import load_config
 from hpctrain.control import cpu_affinity
 from hpctrain.control.cpu_affinity import CpuAffinity, find_cpu_affinity
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.data.config import ImageFolder
 from hpctrain.sync import Average
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 ALL = set(range(8))
@@ -76,6 +79,15 @@ def test_a_script_on_cpus_is_warned_unless_it_was_given_the_cores(
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
     assert ("--cpus-per-rank 64" in CpuAffinity(64, 64, 64).idle_cores_warning) == warns
+
+
+@pytest.mark.slow
+def test_a_configured_run_warns_once_of_its_idle_allocation(monkeypatch, tmp_path, capfd):
+    monkeypatch.setenv("SLURM_JOB_CPUS_PER_NODE", "64")
+    loaded = load_config(None, ["train.steps=1", "train.threads=1", "train.device=cpu"])
+    options = TrainCommandOptions(out=tmp_path / "run")
+    run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+    assert "".join(capfd.readouterr()).count("--cpus-per-rank 32") == 1
 
 
 def create_handle(model, optimizer, comm):
