@@ -82,8 +82,21 @@ class CommonGrid:
             if is_list and not self.channels_last:
                 axes = self._move_channels_first(axes, side)
             fields.append(files.describe(axes))
+            self._compare_namesakes(files.headers[0].name, fields[-1])
             self._earlier.append((files.headers[0].name, fields[-1]))
         return fields
+
+    def _compare_namesakes(self, name: str, own: Field) -> None:
+        """Warn if an earlier array has this variable's name, but another unit."""
+        units = own.attributes.get("units", "")
+        for other_name, other in self._earlier:
+            other_units = other.attributes.get("units", "")
+            is_namesake = name.rpartition(":")[2] == other_name.rpartition(":")[2]
+            if is_namesake and are_same_unit(units, other_units) is False:
+                self.warnings["namesakes"] = (
+                    f'{name} is in "{units}", but {other_name} is in "{other_units}". They are '
+                    "taken for two variables; if they are one, convert the values"
+                )
 
     def _follow_earlier(self, name: str, axes: list[Axis], same_side: list[Field]) -> list[Axis]:
         """Return the axes in the order of the earlier variable that shares most of them."""

@@ -39,10 +39,11 @@ def consecutive(*stretches):
         (lambda v: shift(v, "time", np.timedelta64(10, "D")), "2001-01-11 .* 2001-01-01"),
         (lambda v: shift(shift(v, "lon", 45), "lat", 5), "lat = 35.1, .* lat = 30.1,"),
         (lambda v: shift(v, "lat", 5).sortby("lat"), "lat = 35.1, .* lat = 30.1,"),
+        (lambda v: v.assign_attrs(units="degC"), 'in "degC", .* in "K"'),
         (lambda v: v.assign_coords(lat=-v.lat), "lat = -30.1, .* lat = 30.1,"),
     ],
 )
-def test_targets_at_other_times_or_places_are_paired_by_position_with_one_warning(
+def test_targets_of_other_times_places_or_units_are_paired_by_position_with_one_warning(
     change, both_values
 ):
     make_series().to_netcdf("x.nc")
