@@ -69,12 +69,12 @@ def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save])
         return "it has no completion marker"
     if len(same_world_size) < 2:
         return ""
-    first, second = map(_count_large_files, same_world_size[:2])
+    peers = same_world_size[:2]
+    # A copy beside only one of them must not look like a varying number of chunks.
+    without_copies = [_drop_copies(peer, save) for peer in peers]
+    expected = _count_common_files(peers) | _count_common_files(without_copies)
     present = Counter(name for name, size in _list_sizes(save) if size)
-    # Expect the file names that both earlier saves have. Some formats write a varying number of
-    # chunks, so if the two counts differ, one file of that name is enough.
-    expected = {name: first[name] if first[name] == second[name] else 1 for name in first & second}
-    if missing := Counter(expected) - present:
+    if missing := expected - present:
         return f"it lacks {min(missing)}, which the saves before it have"
     return ""
 
@@ -139,6 +139,15 @@ def _drop_copies(earlier: Save, save: Save) -> Save:
         if is_shard or masks & list_masks(match.path):
             kept.append(match)
     return kept or earlier  # each attempt may save in a folder with a new name
+
+
+def _count_common_files(pair: list[Save]) -> Counter[str]:
+    """Count the large files that two saves both have, by name."""
+    first, second = map(_count_large_files, pair)
+    # Some formats write a varying number of chunks, so if the two counts differ, one file of that
+    # name is enough.
+    counts = {name: first[name] if first[name] == second[name] else 1 for name in first & second}
+    return Counter(counts)
 
 
 def _count_shards(save: Save) -> Counter[str]:

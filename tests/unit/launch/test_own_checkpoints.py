@@ -51,7 +51,7 @@ def test_logs_touches_pauses_and_empty_files_lose_no_further_checkpoint(seed):
     DisturbedDraw(seed).check()
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", [*range(12), 16])
 def test_a_clean_exit_loses_no_whole_checkpoint(seed):
     CompanionDraw(seed).check()
 
