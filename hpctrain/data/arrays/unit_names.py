@@ -63,7 +63,7 @@ def _parse(text: str) -> tuple[float, Counter[str]] | None:
         if re.fullmatch(pattern, text.lower()):
             return 1, Counter([scale])
     text = re.sub(r"\*\*|\^", "", text)
-    text = re.sub(r"\s*/\s*| per ", " /", text)
+    text = re.sub("/ ?| per ", " /", text)
     size = 1.0
     powers: Counter[str] = Counter()
     for word in re.split(r"[\s.*]+", text.strip()):
