@@ -1,4 +1,4 @@
-"""Tells whether two `units` attributes mean the same, such as "m/s" and "m s**-1"."""
+"""Tells whether two `units` attributes mean the same, such as "m/s" and "m s-1"."""
 
 from __future__ import annotations
 
