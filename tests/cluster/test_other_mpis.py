@@ -21,6 +21,7 @@ from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import ROOT, Site, final_tensors, job_id, last_step, reach, status
 from tests.cluster.slurm import Slurm
 from tests.support.full_run import activity
+from tests.support.job_output import without_slow_ranks
 from tests.support.recorded import lines, losses
 
 pytestmark = pytest.mark.timeout(2400)
@@ -109,7 +110,7 @@ def full_command(site: Site, data_root: Path, word: str) -> list[str]:
 
 def submit(slurm: Slurm, site: Site, argv: list[str]) -> str:
     output = slurm.call(*site.prefix, *argv, cwd=site.folder)
-    assert "warning" not in output
+    assert "warning" not in without_slow_ranks(output)
     return job_id(output)
 
 

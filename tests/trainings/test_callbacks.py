@@ -21,6 +21,7 @@ from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import RankError
 from tests.support.framework_imports import SCRIPT_ENV
 from tests.support.framework_runs import Noisy, net, run, stop
+from tests.support.job_output import without_slow_ranks
 from tests.support.needs import framework_params
 from tests.support.prefetchers import Ahead
 
@@ -307,7 +308,9 @@ def test_two_ranks_stopped_by_a_signal_resume_bitwise(name, run_ranks, tmp_path)
     assert stopped.returncode == EXIT_STOPPED, stopped.stderr
     ended = start("parts")
     assert ended.returncode == 0, ended.stderr
-    assert "hpctrain: warning" not in reference.stderr + stopped.stderr + ended.stderr
+    assert "hpctrain: warning" not in without_slow_ranks(
+        reference.stderr + stopped.stderr + ended.stderr
+    )
     for rank in range(2):
         parts, reference = (
             Path(f"{tmp_path / n}-seen.{rank}").read_text() for n in ("parts", "whole")

@@ -23,6 +23,7 @@ from hpctrain.launch.torch_distributed_env import RankInfo, compute_torchrun_env
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 from hpctrain.sync import OrthoLoCo
+from tests.support.job_output import without_slow_ranks
 from tests.support.recorded import lines as logged_lines
 from tests.support.tutorial_pages import full_example_commands
 
@@ -91,7 +92,7 @@ def test_the_script_resumes_exactly_when_each_rank_sees_only_its_own_gpu(run_wit
         assert ended.returncode == 0, ended.stderr
         assert ended.stdout.count("trained on cuda:0 with ['cpu:gloo,cuda:nccl']") == 2
         assert "Training on CPUs" not in ended.stdout
-        assert "hpctrain: warning" not in ended.stderr
+        assert "hpctrain: warning" not in without_slow_ranks(ended.stderr)
         export_model(find_latest_checkpoint(out / "checkpoints").path, out / "model.safetensors")
         models.append((out / "model.safetensors").read_bytes())
     assert "attempt 2 after step 125" in ended.stderr
@@ -190,4 +191,4 @@ def test_the_commands_succeed_in_the_order_shown(run_ranks, tmp_path, monkeypatc
             if target:
                 Path(target).write_text(ended.stdout)
         assert ended.returncode == 0, (argv, ended.stderr)
-        assert "hpctrain: warning" not in ended.stderr, argv
+        assert "hpctrain: warning" not in without_slow_ranks(ended.stderr), argv

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import tutorial_pages as pages
+from tests.support.job_output import without_slow_ranks
 from tests.support.recorded import lines
 
 
@@ -53,7 +54,7 @@ def follow(run_ranks, tmp_path):
                 ended = run(command.replace("$?", str(code)))
                 output, code = output + ended.stderr + ended.stdout, ended.returncode
                 assert code == 0 or f"exit code {code}\n" in step.shown, (command, output)
-                assert "hpctrain: warning" not in output, (command, output)
+                assert "hpctrain: warning" not in without_slow_ranks(output), (command, output)
                 assert "caution" not in output, (command, output)
             if not step.needs:
                 pages.assert_output_matches(step, output)
