@@ -81,7 +81,7 @@ class TrainingClock:
 
     @classmethod
     def from_config(cls, train: Train, samples_per_epoch: int, batch_global: int) -> TrainingClock:
-        """Create the step and sample counters for the training length set in [train]. Local.
+        """Create the step and sample counters for the training length set in [train].
 
         `batch_global` converts a length in steps to samples for the learning-rate schedule. The
         last batch of an epoch holds only the remaining samples.
@@ -132,11 +132,11 @@ class TrainingClock:
         return self.total_samples - self.samples
 
     def snapshot(self) -> ProgressSnapshot:
-        """Return an immutable copy of the current training progress. Local."""
+        """Return an immutable copy of the current training progress."""
         return ProgressSnapshot(self.step, self.samples, self.epoch, self.progress, self.done)
 
     def count_step(self, batch_global: int, batch_local: int) -> None:
-        """Add one finished optimizer step and its batch to the step and sample counters. Local."""
+        """Add one finished optimizer step and its batch to the step and sample counters."""
         self.local_step += 1
         self.local_samples += batch_local
         if not self.asynchronous:
@@ -144,7 +144,7 @@ class TrainingClock:
             self.samples += batch_global
 
     def set_from_allreduced_counts(self, steps_done: float, samples_done: float, size: int) -> None:
-        """Update the global step and sample counts from their sums over all ranks. Local.
+        """Update the global step and sample counts from their sums over all ranks.
 
         This applies only to asynchronous training, in which ranks take unequal numbers of steps.
         `step` becomes the mean over ranks.
@@ -154,7 +154,7 @@ class TrainingClock:
             self.samples = self.samples_before + int(samples_done)
 
     def state(self) -> State:
-        """Return the step and sample counters for a checkpoint. Local.
+        """Return the step and sample counters for a checkpoint.
 
         If an asynchronous run resumes at another world size, every rank continues from the mean of
         the old ranks' steps. The sum of their samples is preserved.
@@ -175,7 +175,7 @@ class TrainingClock:
         return State(tensors, counters | {"samples_before": self.samples_before})
 
     def load_state(self, state: State) -> None:
-        """Restore the step and sample counters from a checkpoint of any release. Local."""
+        """Restore the step and sample counters from a checkpoint of any release."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
         # "as_released" is this flag's stored name. Checkpoints of release 0.1.0 lack it.
@@ -209,8 +209,6 @@ class IntervalTrigger:
         """Return True if a periodic action, such as logging, is due at the counter `value`.
 
         It is due if `value` has passed a new multiple of the period since the last call.
-
-        Local.
         """
         passed = self._count_elapsed_periods(value)
         fires = passed > self.fired
@@ -218,7 +216,7 @@ class IntervalTrigger:
         return fires
 
     def restore_from_checkpoint(self, fired: int, value: float) -> None:
-        """Restore how many periods have already fired, when resuming from a checkpoint. Local.
+        """Restore how many periods have already fired, when resuming from a checkpoint.
 
         `fired` is the saved count and `value` the counter's current value. The period may have been
         different before the restart; an action that was due then stays due.

@@ -51,7 +51,7 @@ class Table(BaseModel):
 
 
 def _coerce_to_seconds(value: object) -> object:
-    """Convert a string or a TOML time to seconds; leave other values for pydantic to check. Local.
+    """Convert a string or a TOML time to seconds; leave other values for pydantic to check.
 
     Raises:
         ValueError: The string is not a duration.
@@ -60,7 +60,7 @@ def _coerce_to_seconds(value: object) -> object:
 
 
 def _validate_node_hour_budget(value: object) -> str:
-    """Check that a value is a budget such as "200 node-hours", and return it as a string. Local.
+    """Check that a value is a budget such as "200 node-hours", and return it as a string.
 
     Raises:
         ValueError: The value is not such a budget.
@@ -199,7 +199,7 @@ class Evaluate(Table):
         return self
 
     def batch_for(self, sample_values: int) -> int:
-        """Return the batch size for samples of this many input and target values. Local."""
+        """Return the batch size for samples of this many input and target values."""
         # Only the default value shrinks, even if it is set explicitly. Any other size stays.
         if self.batch != type(self).model_fields["batch"].default:
             return self.batch
@@ -275,7 +275,7 @@ _CUSTOM_CLASS_SECTIONS = ("exchange", "sync", "regularizer")
 def import_user_function(
     table: str, kind: str, /, *positional: Any, **keywords: Any
 ) -> Callable[..., Any]:
-    """Import a user's function named in the configuration, and check its signature. Local.
+    """Import a user's function named in the configuration, and check its signature.
 
     Modules are searched on Python's path and then in the working directory, unless that is a
     world-writable folder such as /tmp.
@@ -308,7 +308,7 @@ def import_user_function(
 
 
 def import_user_object(setting: str, kind: str) -> Any:
-    """Import a user's function or class from its "package.module:name" path. Local.
+    """Import a user's function or class from its "package.module:name" path.
 
     Raises:
         ConfigError: The module or attribute is missing, or belongs to the standard library.
@@ -517,7 +517,7 @@ def _names_user_function(table: type[Table]) -> bool:
 
 
 def find_user_config_class(kind: object) -> type[Table] | None:
-    """Look up a user-defined config class by its "module:Class" path, without importing. Local.
+    """Look up a user-defined config class by its "module:Class" path, without importing.
 
     Returns None if the module is not imported yet or has no such config class.
     """
@@ -527,7 +527,7 @@ def find_user_config_class(kind: object) -> type[Table] | None:
 
 
 def find_external_functions(tree: Mapping[str, Any], near: Path) -> Iterator[str]:
-    """Find the functions that a configuration would import from outside the user's folders. Local.
+    """Find the functions that a configuration would import from outside the user's folders.
 
     Nothing is imported.
 

@@ -60,7 +60,7 @@ _CONTROL_ESCAPES = (
 
 
 def escape_control_chars(text: str) -> str:
-    """Make untrusted text safe to print on a terminal. Local.
+    """Make untrusted text safe to print on a terminal.
 
     ANSI colors are removed. Other control characters and bidirectional overrides are shown as
     symbols, because they could clear the screen, set the window title or hide text.
@@ -156,7 +156,7 @@ class NewerFormatError(HpctrainError):
 
 
 def exception_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield an exception and those that led to it, even if `from None` hides them. Local."""
+    """Yield an exception and those that led to it, even if `from None` hides them."""
     visited: set[int] = set()
     link: BaseException | None = error
     while link is not None and id(link) not in visited:
@@ -166,7 +166,7 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 
 def exception_text(error: BaseException) -> str:
-    """Return an exception's message, or "" if its own `__str__` fails. Local."""
+    """Return an exception's message, or "" if its own `__str__` fails."""
     try:
         return str(error)
     except Exception:
@@ -174,7 +174,7 @@ def exception_text(error: BaseException) -> str:
 
 
 def is_transient_io_error(error: BaseException) -> bool:
-    """Return whether a failing file system or connection has led to an exception. Local.
+    """Return whether a failing file system or connection has led to an exception.
 
     A missing file, a missing permission and a full disk do not count. Messages are matched, because
     an error loses its errno in safetensors, in a DataLoader worker and on its way to other ranks.
@@ -186,7 +186,7 @@ def is_transient_io_error(error: BaseException) -> bool:
 
 
 def check_format_version(version: object, supported: int, path: Path) -> None:
-    """Raise an error if a file's format version is too new for this hpctrain. Local.
+    """Raise an error if a file's format version is too new for this hpctrain.
 
     Args:
         version: The version that the file states, an integer from 1. None is accepted too: files
@@ -209,7 +209,7 @@ def check_format_version(version: object, supported: int, path: Path) -> None:
 
 
 def _read_recorded_hpctrain_version(path: Path) -> str | None:
-    """Return the version of hpctrain that wrote the file `path`, or None if it is unknown. Local.
+    """Return the version of hpctrain that wrote the file `path`, or None if it is unknown.
 
     The version is read from the env.json of the training output folder that contains the file.
     """
@@ -224,7 +224,7 @@ def _read_recorded_hpctrain_version(path: Path) -> str | None:
 
 
 def add_locale_advice(message: str) -> str:
-    """Add advice to an error message that has names which the locale cannot encode. Local."""
+    """Add advice to an error message that has names which the locale cannot encode."""
     if message.isascii() or sys.getfilesystemencoding() != "ascii":
         return message
     advice = "This locale allows only ASCII in file names and arguments. Set PYTHONUTF8=1."
@@ -232,5 +232,5 @@ def add_locale_advice(message: str) -> str:
 
 
 def warn_user(text: str) -> None:
-    """Print a message for the user to stderr, prefixed with "hpctrain: ". Local."""
+    """Print a message for the user to stderr, prefixed with "hpctrain: "."""
     print(escape_control_chars(f"hpctrain: {text}"), file=sys.stderr, flush=True)

@@ -69,7 +69,7 @@ loaded at another world size, the value names the first differing tensor; else i
 
 
 def shard_bounds(n: int, rank: int, size: int) -> tuple[int, int]:
-    """Return the start and end of `rank`'s shard of a flat vector of n elements. Local.
+    """Return the start and end of `rank`'s shard of a flat vector of n elements.
 
     All sharding follows this rule, including resharding for another world size: the first n mod
     size ranks hold one element more than the others.
@@ -98,13 +98,13 @@ class StridedRange:
         return StridedRange(start, stop, block=length, stride=length)
 
     def count_below(self, index: int) -> int:
-        """Return how many indices of this range are less than `index`. Local."""
+        """Return how many indices of this range are less than `index`."""
         distance = max(min(index, self.stop) - self.start, 0)
         blocks, rest = divmod(distance, self.stride)
         return blocks * self.block + min(rest, self.block)
 
     def indices(self) -> torch.Tensor:
-        """Return the indices of this range as an ascending (N,) int64 tensor. Local."""
+        """Return the indices of this range as an ascending (N,) int64 tensor."""
         import torch
 
         starts = torch.arange(self.start, self.stop, self.stride, device="cpu")
@@ -134,7 +134,7 @@ class FlatVectorLayout:
     """The number of trailing ranges that are restored as zeros if groups or ranges change."""
 
     def locate(self, region: slice) -> list[slice]:
-        """Return the slices of the tensor that hold elements of a slice of the vector. Local."""
+        """Return the slices of the tensor that hold elements of a slice of the vector."""
         found = []
         offset = 0
         for span in self.spans:
@@ -209,7 +209,7 @@ class State:
 
     @classmethod
     def nested(cls, parts: Mapping[str, State]) -> State:
-        """Merge the checkpoint states of several sub-components into one. Local.
+        """Merge the checkpoint states of several sub-components into one.
 
         Each tensor and counter name is prefixed with its key in `parts`, as "PART.NAME".
         """
@@ -220,7 +220,7 @@ class State:
         return merged
 
     def times(self, factor: float) -> State:
-        """Return a copy of this state with its error-feedback residuals scaled by `factor`. Local.
+        """Return a copy of this state with its error-feedback residuals scaled by `factor`.
 
         The residuals of gradient compression are the tensors with placement "pieces". All other
         tensors are cloned unchanged.
@@ -234,7 +234,7 @@ class State:
         return State(tensors, dict(self.counters))
 
     def below(self, part: str) -> State:
-        """Return the tensors and counters named "`part`.NAME", with that prefix removed. Local.
+        """Return the tensors and counters named "`part`.NAME", with that prefix removed.
 
         This extracts one sub-component's checkpoint state, and is the inverse of `nested`.
 
@@ -251,18 +251,18 @@ class Stateful(Protocol):
     """Protocol of a component whose state is saved in checkpoints and restored on resume."""
 
     def state(self) -> State:
-        """Return the component's current state for a checkpoint. Local.
+        """Return the component's current state for a checkpoint.
 
         Tensors may alias live memory, so the caller must copy them.
         """
 
     def load_state(self, state: State) -> None:
-        """Restore the component from a checkpointed state. Local.
+        """Restore the component from a checkpointed state.
 
         Tensors that are absent from `state` (resize = reset) start from their initial values.
         """
 
 
 def strip_wrapper_prefixes(name: str) -> str:
-    """Strip the prefixes of torch.compile and activation checkpointing from a name. Local."""
+    """Strip the prefixes of torch.compile and activation checkpointing from a name."""
     return name.replace("_orig_mod.", "").replace("_checkpoint_wrapped_module.", "")

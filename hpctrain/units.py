@@ -22,7 +22,7 @@ _WALLTIME_FORMATS = (
 
 
 def choose_size_unit(n_bytes: float) -> tuple[str, int]:
-    """Choose the unit (B, kB, MB, GB or TB) in which to display a byte count. Local, pure.
+    """Choose the unit (B, kB, MB, GB or TB) in which to display a byte count. Pure.
 
     Returns the largest decimal unit that does not exceed `n_bytes`, and its size in bytes.
     """
@@ -30,19 +30,19 @@ def choose_size_unit(n_bytes: float) -> tuple[str, int]:
 
 
 def format_bytes(n_bytes: float) -> str:
-    """Format a byte count in decimal units, such as "12.3 MB". Local, pure."""
+    """Format a byte count in decimal units, such as "12.3 MB". Pure."""
     unit, size = choose_size_unit(n_bytes)
     return _format_with_unit(unit, n_bytes / size)
 
 
 def format_memory(n_bytes: float) -> str:
-    """Format an amount of memory or disk space in binary units, such as "8 MiB". Local, pure."""
+    """Format an amount of memory or disk space in binary units, such as "8 MiB". Pure."""
     unit, size = _choose_byte_unit(n_bytes, 1024, ("B", "KiB", "MiB", "GiB", "TiB"))
     return _format_with_unit(unit, n_bytes / size)
 
 
 def format_duration(duration_s: float) -> str:
-    """Format seconds in a suitable unit, such as "2.5 h", "90 s" or "4.2 ms". Local, pure."""
+    """Format seconds in a suitable unit, such as "2.5 h", "90 s" or "4.2 ms". Pure."""
     for unit, length_s in _UNIT_SECONDS.items():
         min_count = 2 if unit in ("d", "h", "min") else 1  # "90 s" rather than "1.5 min"
         if duration_s >= min_count * length_s:
@@ -51,7 +51,7 @@ def format_duration(duration_s: float) -> str:
 
 
 def format_hms(duration_s: float, *, days: bool = False) -> str:
-    """Format seconds as HH:MM:SS, or with `days` as D-HH:MM:SS from one day on. Local, pure."""
+    """Format seconds as HH:MM:SS, or with `days` as D-HH:MM:SS from one day on. Pure."""
     minutes, seconds = divmod(round(duration_s), 60)
     hours, minutes = divmod(minutes, 60)
     n_days = 0
@@ -62,7 +62,7 @@ def format_hms(duration_s: float, *, days: bool = False) -> str:
 
 
 def parse_duration_s(value: object) -> float:
-    """Convert a number, "90s", "30m", "4h", "2d" or "HH:MM:SS" to seconds. Local, pure.
+    """Convert a number, "90s", "30m", "4h", "2d" or "HH:MM:SS" to seconds. Pure.
 
     Raises:
         ValueError: The value has none of these forms.
@@ -85,7 +85,7 @@ def parse_duration_arg(argument: str, value: None) -> None: ...
 @overload
 def parse_duration_arg(argument: str, value: str | float) -> float: ...
 def parse_duration_arg(argument: str, value: str | float | None) -> float | None:
-    """Parse a duration argument, such as 600 or "10m", to seconds; None stays None. Local.
+    """Parse a duration argument, such as 600 or "10m", to seconds; None stays None.
 
     Args:
         argument: The call for the message, with "..." for the value: "track(every=...)".
@@ -107,7 +107,7 @@ def parse_duration_arg(argument: str, value: str | float | None) -> float | None
 
 
 def parse_node_hour_budget(text: object) -> float:
-    """Convert a budget such as "200 node-hours" to node-seconds. Local, pure.
+    """Convert a budget such as "200 node-hours" to node-seconds. Pure.
 
     Raises:
         ValueError: The text is not a positive number of node-hours.
@@ -122,12 +122,12 @@ def parse_node_hour_budget(text: object) -> float:
 
 
 def format_node_hours(duration_s: float) -> str:
-    """Format node-seconds as node-hours, such as "35.2 node-hours". Local, pure."""
+    """Format node-seconds as node-hours, such as "35.2 node-hours". Pure."""
     return _format_with_unit("node-hours", duration_s / _UNIT_SECONDS["h"])
 
 
 def parse_walltime(text: str) -> int:
-    """Convert a time limit in SLURM or PBS notation to seconds. Local, pure.
+    """Convert a time limit in SLURM or PBS notation to seconds. Pure.
 
     Raises:
         ValueError: The text is in no such notation.
@@ -140,7 +140,7 @@ def parse_walltime(text: str) -> int:
 
 
 def parse_duration_option(option: str, text: str | float) -> float:
-    """Convert the value of a command-line option, such as "30m", to seconds. Local, pure.
+    """Convert the value of a command-line option, such as "30m", to seconds. Pure.
 
     Raises:
         UsageError: The value is not a duration. The message names `option`.

@@ -37,7 +37,7 @@ class LossTolerance:
 
     @classmethod
     def parse(cls, text: str) -> LossTolerance:
-        """Parse an absolute (`0.01`) or relative (`1%`) loss tolerance. Local.
+        """Parse an absolute (`0.01`) or relative (`1%`) loss tolerance.
 
         Raises:
             UsageError: The text is neither, or is not positive.
@@ -54,7 +54,7 @@ class LossTolerance:
         return cls(value / 100.0, relative=True) if text.endswith("%") else cls(value)
 
     def accepts_loss(self, loss: float, baseline: float) -> bool:
-        """Return True if `loss` is finite and within the tolerance of the baseline. Local."""
+        """Return True if `loss` is finite and within the tolerance of the baseline."""
         margin = self.value * abs(baseline) if self.relative else self.value
         return math.isfinite(loss) and loss <= baseline + margin
 
@@ -94,7 +94,7 @@ class CriticalBatchOptions:
         return [2**power for power in range(self.max_multiple.bit_length())]
 
     def samples_per_trial(self, batch: int, samples_per_epoch: int, left: float) -> int:
-        """Return how many samples to train on at each batch size that is tried. Local, pure.
+        """Return how many samples to train on at each batch size that is tried. Pure.
 
         Unless given explicitly, this is a whole number of blocks of the largest batch size.
 
@@ -144,7 +144,7 @@ class BatchTrialResult:
     """Validation loss at the end of the branch; None if it diverged."""
 
     def format_table_row(self, baseline: BatchTrialResult) -> str:
-        """Format this trial's batch size, learning rate, steps and losses as a table row. Local.
+        """Format this trial's batch size, learning rate, steps and losses as a table row.
 
         The row also shows by how much the loss exceeds that of `baseline`, the trial at the
         original batch size.
@@ -214,7 +214,7 @@ class CriticalBatchResult:
         return self.critical_batch / (self.noise.b_s - 1.0)
 
     def to_json(self) -> str:
-        """Serialize the result as JSON, with null for inf and NaN. Local."""
+        """Serialize the result as JSON, with null for inf and NaN."""
         content = {"format": FORMATS[RESULT_FILE], **asdict(self)}
         for branch in content["branches"]:
             branch["steps"] = len(branch.pop("losses"))
@@ -223,7 +223,7 @@ class CriticalBatchResult:
         return json.dumps(_replace_non_finite(content), indent=1, allow_nan=False) + "\n"
 
     def write(self, folder: Path) -> None:
-        """Write the result to calibration.json in a run folder. Local.
+        """Write the result to calibration.json in a run folder.
 
         Raises:
             WriteError: it cannot be written.
@@ -234,7 +234,7 @@ class CriticalBatchResult:
             raise make_write_error(folder / RESULT_FILE, error) from None
 
     def format_summary(self) -> list[str]:
-        """Return the lines of text that report the measured critical batch size. Local.
+        """Return the lines of text that report the measured critical batch size.
 
         If gradient noise was measured, they suggest a value for the setting
         `batch.noise_scale_factor`.
@@ -259,7 +259,7 @@ class CriticalBatchResult:
 def mean_loss_per_sample_block(
     loss_T: np.ndarray, samples_T: np.ndarray, block: int
 ) -> list[float]:
-    """Average per-step losses over consecutive blocks of equally many samples. Local, pure.
+    """Average per-step losses over consecutive blocks of equally many samples. Pure.
 
     This makes loss curves of different batch sizes comparable. Returns [] if there are no steps.
 
@@ -279,7 +279,7 @@ def mean_loss_per_sample_block(
 
 
 def exponential_moving_average(means: list[float]) -> float:
-    """Return the exponential moving average (weight 1/2) of the values. Local, pure."""
+    """Return the exponential moving average (weight 1/2) of the values. Pure."""
     average = means[0]
     for mean in means[1:]:
         average = (average + mean) / 2.0

@@ -56,7 +56,7 @@ class StepMetrics:
 
 
 class ExperimentTracker(ABC):
-    """Interface to an experiment tracker, such as MLflow, that receives a run's metrics. Local."""
+    """Interface to an experiment tracker, such as MLflow, that receives a run's metrics."""
 
     server = ""
     """The tracker's address; "" stands for its default."""
@@ -190,7 +190,7 @@ TRACKERS: dict[TrackerName, Callable[[str, str], ExperimentTracker]] = {
 
 
 def connect_tracker(to: TrackerName, url: str, project: str) -> ExperimentTracker:
-    """Create the MLflow or W&B client for uploading metrics. Local.
+    """Create the MLflow or W&B client for uploading metrics.
 
     Raises:
         BackendError: the client is missing, or refuses.
@@ -200,7 +200,7 @@ def connect_tracker(to: TrackerName, url: str, project: str) -> ExperimentTracke
 
 
 def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -> tuple[int, str]:
-    """Upload a training run's new metrics to MLflow or Weights & Biases. Local.
+    """Upload a training run's new metrics to MLflow or Weights & Biases.
 
     After a failure, the next call continues where this one stopped.
 
@@ -287,7 +287,7 @@ def upload_until_run_ends(
     every_s: float,
     log: Callable[[str], None],
 ) -> None:
-    """Upload a run's new metrics periodically until the run has ended. Local.
+    """Upload a run's new metrics periodically until the run has ended.
 
     Errors after the first successful upload are logged and retried.
 
@@ -363,7 +363,7 @@ def _is_copied_run_folder(run: Path, to: TrackerName, progress: Mapping[str, Any
 
 
 def read_flat_config(run: Path) -> dict[str, str]:
-    """Read a run's config.toml as {"section.key": text}, to log as hyperparameters. Local.
+    """Read a run's config.toml as {"section.key": text}, to log as hyperparameters.
 
     Returns {} for a run of the user's own training loop, which has no such file.
     """

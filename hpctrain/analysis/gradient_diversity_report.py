@@ -16,7 +16,7 @@ from hpctrain.noise.gradient_diversity import GradientDiversity
 def print_diversity_report(
     report: GradientDiversityReport, console: Console, *, layers: bool
 ) -> None:
-    """Print the gradient diversity statistics and their interpretation. Local.
+    """Print the gradient diversity statistics and their interpretation.
 
     Args:
         report: The measurement.
@@ -37,7 +37,7 @@ def print_diversity_report(
 def explain_gradient_diversity(total: GradientDiversity, batch_global: int) -> list[str]:
     """Return paragraphs that explain what a gradient diversity implies for the batch size.
 
-    Local, pure.
+    Pure.
 
     Args:
         total: The diversity of the whole model.

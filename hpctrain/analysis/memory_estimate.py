@@ -16,7 +16,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = None) -> list[str]:
-    """Run one rank's forward and backward pass on the CPU and return a memory report. Local.
+    """Run one rank's forward and backward pass on the CPU and return a memory report.
 
     Args:
         loaded: The configuration.

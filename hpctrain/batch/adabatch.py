@@ -43,7 +43,7 @@ class AdaBatchPolicy:
         """Number of batch size increases so far."""
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the scheduled batch size and learning rate factor for the next step. Local."""
+        """Return the scheduled batch size and learning rate factor for the next step."""
         config = self._config
         period = config.every_epochs * seen.samples_per_epoch
         growths = min(int(seen.samples / period + _ROUNDING_TOLERANCE), self._max_growths)
@@ -57,11 +57,11 @@ class AdaBatchPolicy:
         return Decision(batch, gain, reason, {"action": "grow", "growths": growths})
 
     def state(self) -> State:
-        """Return the number of batch size increases so far, for the checkpoint. Local."""
+        """Return the number of batch size increases so far, for the checkpoint."""
         return State(counters={"growths": self.n_growths})
 
     def load_state(self, state: State) -> None:
-        """Restore the number of batch size increases from a checkpoint. Local."""
+        """Restore the number of batch size increases from a checkpoint."""
         self.n_growths = int(state.counters.get("growths") or 0)
 
     def _batch_size_after_increases(self, growths: int) -> int:

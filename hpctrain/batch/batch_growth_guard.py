@@ -31,7 +31,7 @@ class BatchSizeOverride(NamedTuple):
 
 @dataclass
 class BatchGrowthGuard:
-    """Monitors training after batch size increases and overrides harmful ones. Local."""
+    """Monitors training after batch size increases and overrides harmful ones."""
 
     rollback: BatchIncreaseRollback = field(default_factory=BatchIncreaseRollback)
     plateau: PlateauTest = field(default_factory=PlateauTest)

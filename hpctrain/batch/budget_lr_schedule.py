@@ -49,7 +49,7 @@ class LrDecaySegment:
     """Sample count at which the decay completes and the run ends; None for a constant factor."""
 
     def lr_factor_at(self, samples: int, final: float) -> float:
-        """Return the learning rate factor at `samples`, decaying towards `final`. Local, pure."""
+        """Return the learning rate factor at `samples`, decaying towards `final`. Pure."""
         if self.end is None:
             return self.height
         left = min(max((self.end - samples) / (self.end - self.samples), 0.0), 1.0)
@@ -57,7 +57,7 @@ class LrDecaySegment:
 
 
 class NodeHourBudgetLrSchedule:
-    """Plans the learning rate decay so that it ends when the node-hour budget is spent. Local.
+    """Plans the learning rate decay so that it ends when the node-hour budget is spent.
 
     Args:
         budget_s: The budget in node-seconds.

@@ -67,7 +67,7 @@ class BatchTable(KindConfig):
 
     @property
     def replays(self) -> bool:
-        """True if `Decision.gain` is a recorded run's complete learning rate factor. Local.
+        """True if `Decision.gain` is a recorded run's complete learning rate factor.
 
         No other gain is then applied.
         """
@@ -75,7 +75,7 @@ class BatchTable(KindConfig):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurements that the batch size policy requires to choose a batch size. Local.
+        """The measurements that the batch size policy requires to choose a batch size.
 
         They can be the gradient noise, the step times and an epoch's gradient diversity.
         """
@@ -87,7 +87,7 @@ class BatchTable(KindConfig):
         return False
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Return True if the batch size policy needs the given epoch's gradient diversity. Local.
+        """Return True if the batch size policy needs the given epoch's gradient diversity.
 
         Args:
             epoch: Index of the epoch, from 0.
@@ -97,7 +97,7 @@ class BatchTable(KindConfig):
 
     @property
     def largest(self) -> int:
-        """Upper bound on the global batch size of any step. Local."""
+        """Upper bound on the global batch size of any step."""
         return self.batch_global
 
     @model_validator(mode="after")
@@ -108,7 +108,7 @@ class BatchTable(KindConfig):
         return self
 
     def check_initial_size(self) -> None:
-        """Raise `ValueError` if the other sizes contradict the initial batch size. Local."""
+        """Raise `ValueError` if the other sizes contradict the initial batch size."""
         if self.micro_batch is not None and self.micro_batch > self.largest:
             key = "batch_max" if self.adaptive else "batch_global"
             raise ValueError(
@@ -142,21 +142,21 @@ class BatchTable(KindConfig):
         return self
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """Return a copy of this config with another initial batch size, for a trial run. Local.
+        """Return a copy of this config with another initial batch size, for a trial run.
 
         The copy is not validated.
         """
         return self.model_copy(update={"batch_global": batch_global})
 
     def micro_for(self, ranks: int) -> int | None:
-        """Return the micro-batch size limit for this many ranks, or None if unlimited. Local."""
+        """Return the micro-batch size limit for this many ranks, or None if unlimited."""
         if self.micro_batch is None and self.adaptive:
             # A grown batch then accumulates gradients, and needs no more memory than the first.
             return math.ceil(self.batch_global / ranks)
         return self.micro_batch
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """Check that this batch size policy is compatible with the rest of the config. Local.
+        """Check that this batch size policy is compatible with the rest of the config.
 
         Args:
             train: The [train] section.
@@ -196,7 +196,7 @@ class BatchTable(KindConfig):
             )
 
     def require_ranks(self, ranks: int) -> None:
-        """Check the batch size bounds against the number of ranks. Local.
+        """Check the batch size bounds against the number of ranks.
 
         Raises:
             ConfigError: some rank would get too few samples.
@@ -204,7 +204,7 @@ class BatchTable(KindConfig):
 
     @abstractmethod
     def build(self) -> BatchPolicy:
-        """Create the batch size policy that this section configures. Local."""
+        """Create the batch size policy that this section configures."""
 
 
 class AdaptiveTable(BatchTable):
@@ -219,16 +219,16 @@ class AdaptiveTable(BatchTable):
 
     @property
     def smallest(self) -> int:
-        """Lower bound on the global batch size of any full step. Local."""
+        """Lower bound on the global batch size of any full step."""
         return self.batch_min if self.batch_min is not None else self.batch_global
 
     @property
     def largest(self) -> int:
-        """Upper bound on the global batch size of any step: `batch_max`. Local."""
+        """Upper bound on the global batch size of any step: `batch_max`."""
         return self.batch_max
 
     def check_initial_size(self) -> None:
-        """Raise `ValueError` if the initial batch size is outside the bounds. Local."""
+        """Raise `ValueError` if the initial batch size is outside the bounds."""
         super().check_initial_size()
         if self.batch_max < self.batch_global:
             raise ValueError(
@@ -242,11 +242,11 @@ class AdaptiveTable(BatchTable):
             )
 
     def within(self, batch: float) -> int:
-        """Clamp a batch size to the configured bounds and round it down to an integer. Local."""
+        """Clamp a batch size to the configured bounds and round it down to an integer."""
         return int(min(max(batch, self.smallest), self.batch_max))
 
     def require_ranks(self, ranks: int) -> None:
-        """Check the batch size bounds against the number of ranks. Local.
+        """Check the batch size bounds against the number of ranks.
 
         Raises:
             ConfigError: batch_min is below one sample per rank.
@@ -266,7 +266,7 @@ class Fixed(BatchTable):
     """Use `batch_global` samples at every step."""
 
     def build(self) -> BatchPolicy:
-        """Create the policy that keeps the batch size constant. Local."""
+        """Create the policy that keeps the batch size constant."""
         from hpctrain.batch.fixed_batch_size import FixedBatchPolicy
 
         return FixedBatchPolicy(self.batch_global)
@@ -286,7 +286,7 @@ class Diversity(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurement from which this policy sets the batch size: gradient noise. Local."""
+        """The measurement from which this policy sets the batch size: gradient noise."""
         return frozenset({"noise"})
 
     @property
@@ -295,7 +295,7 @@ class Diversity(AdaptiveTable):
         return self.measure == "auto"
 
     def build(self) -> BatchPolicy:
-        """Create the policy that grows the batch as far as the diversity permits. Local."""
+        """Create the policy that grows the batch as far as the diversity permits."""
         from hpctrain.batch.diversity_policy import DiversityPolicy
 
         return DiversityPolicy(self)
@@ -315,7 +315,7 @@ class AdaBatch(AdaptiveTable):
     """
 
     def build(self) -> BatchPolicy:
-        """Create the AdaBatch batch size policy. Local."""
+        """Create the AdaBatch batch size policy."""
         from hpctrain.batch.adabatch import AdaBatchPolicy
 
         return AdaBatchPolicy(self)
@@ -332,7 +332,7 @@ class Seesaw(AdaptiveTable):
     follows_schedule: ClassVar[bool] = True
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """Check that Seesaw is compatible with the rest of the configuration. Local.
+        """Check that Seesaw is compatible with the rest of the configuration.
 
         In addition to the base class's checks, the schedule must halve the learning rate at a known
         sample, and [lr] must not scale it with the batch size.
@@ -368,7 +368,7 @@ class Seesaw(AdaptiveTable):
             )
 
     def build(self) -> BatchPolicy:
-        """Create the Seesaw batch size policy. Local."""
+        """Create the Seesaw batch size policy."""
         from hpctrain.batch.seesaw import SeesawPolicy
 
         return SeesawPolicy(self)
@@ -395,21 +395,21 @@ class DiveBatch(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurement that DiveBatch sets the batch size from: gradient diversity. Local.
+        """The measurement that DiveBatch sets the batch size from: gradient diversity.
 
         It is taken over an epoch, by the configured estimator.
         """
         return frozenset({self.estimator})
 
     def measures(self, epoch: int, batch: int) -> bool:
-        """Return True if the gradient diversity must be measured in this epoch. Local.
+        """Return True if the gradient diversity must be measured in this epoch.
 
         That is every `resize_every`-th epoch, as long as the batch size can still grow.
         """
         return (epoch + 1) % self.resize_every == 0 and batch < self.batch_max
 
     def require_fit(self, train: Train, lr: LrConfig, *, exact: bool, own_pace: bool) -> None:
-        """Check that DiveBatch is compatible with the rest of the configuration. Local.
+        """Check that DiveBatch is compatible with the rest of the configuration.
 
         In addition to the base class's checks, it rejects `rescale_lr` if [lr] already scales the
         learning rate with the batch size.
@@ -422,7 +422,7 @@ class DiveBatch(AdaptiveTable):
             )
 
     def build(self) -> BatchPolicy:
-        """Create the DiveBatch batch size policy. Local."""
+        """Create the DiveBatch batch size policy."""
         from hpctrain.batch.divebatch import DiveBatchPolicy
 
         return DiveBatchPolicy(self)
@@ -444,14 +444,11 @@ class NormTest(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurement from which this policy sets the batch size: gradient noise. Local."""
+        """The measurement from which this policy sets the batch size: gradient noise."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """Create the policy that grows the batch until the gradient noise is small enough.
-
-        Local.
-        """
+        """Create the policy that grows the batch until the gradient noise is small enough."""
         from hpctrain.batch.norm_test_policy import NormTestBatchSizePolicy
 
         return NormTestBatchSizePolicy(self)
@@ -471,11 +468,11 @@ class Cosine(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurement from which this policy sets the batch size: gradient noise. Local."""
+        """The measurement from which this policy sets the batch size: gradient noise."""
         return frozenset({"noise"})
 
     def build(self) -> BatchPolicy:
-        """Create the policy that adapts the batch size to gradient cosine similarity. Local."""
+        """Create the policy that adapts the batch size to gradient cosine similarity."""
         from hpctrain.batch.gradient_cosine_policy import GradientCosineBatchPolicy
 
         return GradientCosineBatchPolicy(self)
@@ -504,11 +501,11 @@ class Goodput(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurements that set the batch size: gradient noise and step times. Local."""
+        """The measurements that set the batch size: gradient noise and step times."""
         return frozenset({"noise", "times"})
 
     def build(self) -> BatchPolicy:
-        """Create the policy that picks the batch size with the most progress per second. Local."""
+        """Create the policy that picks the batch size with the most progress per second."""
         from hpctrain.batch.goodput import GoodputBatchSizePolicy
 
         return GoodputBatchSizePolicy(self)
@@ -573,12 +570,12 @@ class Replay(BatchTable):
 
     @property
     def replays(self) -> bool:
-        """True for a recorded plan; a list has no learning rate factors of its own. Local."""
+        """True for a recorded plan; a list has no learning rate factors of its own."""
         return isinstance(self.plan, str)
 
     @property
     def largest(self) -> int:
-        """Nominal upper bound on the global batch size, used only for validation. Local.
+        """Nominal upper bound on the global batch size, used only for validation.
 
         The recorded batch sizes that are replayed may exceed it, so it is chosen to let any
         `micro_batch` pass.
@@ -587,7 +584,7 @@ class Replay(BatchTable):
         return max(self.batch_global, self.micro_batch or 0, *listed)
 
     def starting_with(self, batch_global: int) -> BatchTable:
-        """Return a config with the given constant batch size, for a trial run. Local.
+        """Return a config with the given constant batch size, for a trial run.
 
         A recorded sequence of batch sizes dictates its own first size, so it cannot start at
         another.
@@ -597,8 +594,6 @@ class Replay(BatchTable):
 
     def build(self) -> BatchPolicy:
         """Read an earlier run's batch sizes from a file, and create a policy repeating them.
-
-        Local.
 
         Raises:
             ConfigError: the plan cannot be read, or starts with another batch size.
@@ -629,11 +624,11 @@ class CustomBatch(AdaptiveTable):
 
     @property
     def needs(self) -> frozenset[MeasurementKind]:
-        """The measurements that the user's batch size policy asks for in `goes_by`. Local."""
+        """The measurements that the user's batch size policy asks for in `goes_by`."""
         return frozenset(self.goes_by)
 
     def build(self) -> BatchPolicy:
-        """Create the user-defined batch size policy, limited to the batch size bounds. Local.
+        """Create the user-defined batch size policy, limited to the batch size bounds.
 
         It calls the factory function that `kind` names.
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def build_custom_batch_policy(config: CustomBatch) -> BatchPolicy:
-    """Create a user-defined batch size policy, limited to the configured batch size bounds. Local.
+    """Create a user-defined batch size policy, limited to the configured batch size bounds.
 
     It calls the factory function that `batch.kind` names.
 
@@ -47,14 +47,14 @@ class ClampedBatchSizePolicy:
         self._config = config
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the wrapped policy's next batch size, clamped to the configured bounds. Local."""
+        """Return the wrapped policy's next batch size, clamped to the configured bounds."""
         decision = self._policy.decide(seen)
         return replace(decision, batch_global=self._config.within(decision.batch_global))
 
     def state(self) -> State:
-        """Return the wrapped batch size policy's state to save in a checkpoint. Local."""
+        """Return the wrapped batch size policy's state to save in a checkpoint."""
         return self._policy.state()
 
     def load_state(self, state: State) -> None:
-        """Restore the wrapped batch size policy from a checkpoint. Local."""
+        """Restore the wrapped batch size policy from a checkpoint."""
         self._policy.load_state(state)

@@ -47,7 +47,7 @@ class DiveBatchPolicy:
         """Number of epochs completed at the last batch size decision."""
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the next step's global batch size. Local.
+        """Return the next step's global batch size.
 
         After each epoch whose gradient diversity was measured, the batch grows in proportion to
         that diversity.
@@ -72,13 +72,13 @@ class DiveBatchPolicy:
         return Decision(self.batch_size, self._lr_factor(), f"{change}: {why}", facts)
 
     def state(self) -> State:
-        """Return the batch size and the epoch of the last decision, for the checkpoint. Local."""
+        """Return the batch size and the epoch of the last decision, for the checkpoint."""
         return State(
             counters={"batch": self.batch_size, _LAST_RESIZE_EPOCH_KEY: self.last_resize_epoch}
         )
 
     def load_state(self, state: State) -> None:
-        """Restore the batch size from a checkpoint, clamped to the configured bounds. Local."""
+        """Restore the batch size from a checkpoint, clamped to the configured bounds."""
         batch = state.counters.get("batch") or self._config.batch_global
         self.batch_size = self._config.within(int(batch))
         self.last_resize_epoch = int(state.counters.get(_LAST_RESIZE_EPOCH_KEY) or 0)

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 
 def permitted_batch_size(initial_batch: int, noise: NoiseEstimate, delta: float) -> int:
-    """Return the largest global batch size that the gradient diversity permits. Local, pure."""
+    """Return the largest global batch size that the gradient diversity permits. Pure."""
     if noise.resolved:
         b_s = noise.b_s
     else:
@@ -59,7 +59,7 @@ class DiversityPolicy(PeriodicBatchPolicy):
         """B0 of the run's first job. A script's `batch_global` changes with the world size."""
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
-        """Return the permitted batch size, or the current one if that is larger. Local."""
+        """Return the permitted batch size, or the current one if that is larger."""
         facts: DecisionFacts = {**gradient_noise_log_fields(seen.noise), "action": "keep"}
         if seen.noise is None:
             return self.keep_batch_size("the gradient diversity is not known yet", facts)
@@ -74,12 +74,12 @@ class DiversityPolicy(PeriodicBatchPolicy):
         return self.change_batch_size(batch, reason, facts)
 
     def state(self) -> State:
-        """Return the current and the initial batch size, for a checkpoint. Local."""
+        """Return the current and the initial batch size, for a checkpoint."""
         state = super().state()
         state.counters["initial"] = self._initial_batch
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the current and the initial batch size from a checkpoint. Local."""
+        """Restore the current and the initial batch size from a checkpoint."""
         super().load_state(state)
         self._initial_batch = int(state.counters.get("initial") or self._initial_batch)

@@ -15,12 +15,12 @@ class FixedBatchPolicy:
     batch_global: int
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the constant batch size, regardless of the measurements. Local."""
+        """Return the constant batch size, regardless of the measurements."""
         return Decision(self.batch_global)
 
     def state(self) -> State:
-        """Return an empty state: a constant batch size needs no checkpoint. Local."""
+        """Return an empty state: a constant batch size needs no checkpoint."""
         return State()
 
     def load_state(self, state: State) -> None:
-        """Do nothing: a constant batch size has no state to restore. Local."""
+        """Do nothing: a constant batch size has no state to restore."""

@@ -87,7 +87,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         self.guard = BatchGrowthGuard()
 
     def is_batch_size_check_due(self, seen: PolicyInputs) -> bool:
-        """Return True if the batch size should be reconsidered at this step. Local.
+        """Return True if the batch size should be reconsidered at this step.
 
         That is every `check_every` steps, and as soon as the gradient noise estimate first becomes
         reliable.
@@ -95,7 +95,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         return (seen.resolved and not self.noise_resolved) or super().is_batch_size_check_due(seen)
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the next step's global batch size. Local.
+        """Return the next step's global batch size.
 
         Also remembers whether the gradient noise estimate has become reliable, which triggers one
         extra check.
@@ -105,7 +105,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         return decision
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
-        """Choose the batch size with the most training progress per second (goodput). Local.
+        """Choose the batch size with the most training progress per second (goodput).
 
         If an earlier increase seems to have harmed training, the batch size that `BatchGrowthGuard`
         imposes is used instead.
@@ -186,7 +186,7 @@ class GoodputBatchSizePolicy(PeriodicBatchPolicy):
         return state
 
     def load_state(self, state: State) -> None:
-        """Restore the batch size and the history of its changes from a checkpoint. Local.
+        """Restore the batch size and the history of its changes from a checkpoint.
 
         The batch size is rounded down to one that the current configuration allows. Values of B_S
         in another metric are forgotten, so that they cannot cause a rollback.

@@ -40,7 +40,7 @@ class GradientCosineBatchPolicy(PeriodicBatchPolicy):
     _config: Cosine
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
-        """Grow the batch if two half-batch gradients are too dissimilar, else shrink it. Local.
+        """Grow the batch if two half-batch gradients are too dissimilar, else shrink it.
 
         Their cosine similarity is compared with the configured target.
         """

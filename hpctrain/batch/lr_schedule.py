@@ -60,7 +60,7 @@ _EXPONENT = {"none": 0.0, "linear": 1.0, "sqrt": 0.5, "stich": 0.0, "adascale": 
 
 
 def adascale_lr_factor(batch: float, reference: float, b_simple: float) -> float:
-    """Return AdaScale's correction to a linearly scaled learning rate. Local, pure.
+    """Return AdaScale's correction to a linearly scaled learning rate. Pure.
 
     The factor is (b_simple + reference) / (b_simple + batch). Without noise that is reference /
     batch, which cancels the linear scaling; with infinite noise it is 1.
@@ -76,7 +76,7 @@ def adascale_lr_factor(batch: float, reference: float, b_simple: float) -> float
 
 
 def call_custom_lr_schedule(schedule: str, epoch: float, epochs: float) -> float:
-    """Call a user-defined learning rate schedule and return its validated factor. Local.
+    """Call a user-defined learning rate schedule and return its validated factor.
 
     Args:
         schedule: The function, as "package.module:function".
@@ -192,7 +192,7 @@ class LrConfig(Table):
         return self
 
     def check_schedule_fits_budget(self, train: Train) -> None:
-        """Check that a run limited by node-hours uses a warm-up-stable-decay schedule. Local.
+        """Check that a run limited by node-hours uses a warm-up-stable-decay schedule.
 
         Only that learning rate schedule ("wsd") does not need to know the length of the run in
         advance.
@@ -219,7 +219,7 @@ class LrConfig(Table):
         gain: float = 1.0,
         budget_factor: float | None = None,
     ) -> float:
-        """Return the learning rate of the next step. Local, pure.
+        """Return the learning rate of the next step. Pure.
 
         Args:
             samples_seen: Samples processed before this step, over all ranks.
@@ -254,7 +254,7 @@ class LrConfig(Table):
         return float(self.base * scale * ramp * decay_factor * gain)
 
     def decay_at(self, samples_seen: int, total_samples: int, samples_per_epoch: int) -> float:
-        """Return the schedule's factor on the learning rate, without the warm-up. Local, pure.
+        """Return the schedule's factor on the learning rate, without the warm-up. Pure.
 
         The arguments are those of `lr_at`.
         """

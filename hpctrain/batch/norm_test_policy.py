@@ -43,7 +43,7 @@ class NormTestBatchSizePolicy(PeriodicBatchPolicy):
     _config: NormTest
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
-        """Return the batch size at which the gradient noise is small enough. Local.
+        """Return the batch size at which the gradient noise is small enough.
 
         This is the norm test: the noise in a step's gradient must be at most `eta` times that
         gradient's norm.

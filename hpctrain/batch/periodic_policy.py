@@ -40,19 +40,14 @@ class PeriodicBatchPolicy(ABC):
         """Choose the batch size for the coming steps from the latest training measurements.
 
         The returned decision includes a reason for the log.
-
-        Local.
         """
 
     def is_batch_size_check_due(self, seen: PolicyInputs) -> bool:
-        """Return True if the batch size was last reconsidered `check_every` steps ago or more.
-
-        Local.
-        """
+        """Return True if the batch size was last reconsidered `check_every` steps ago or more."""
         return seen.step - self.last_check_step >= self._config.check_every
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the next step's batch size, choosing it anew every `check_every` steps. Local."""
+        """Return the next step's batch size, choosing it anew every `check_every` steps."""
         if not self.is_batch_size_check_due(seen):
             return Decision(self.batch_size)
         decision = self.choose_batch_size(seen)
@@ -63,15 +58,15 @@ class PeriodicBatchPolicy(ABC):
         return decision
 
     def keep_batch_size(self, reason: str, facts: DecisionFacts) -> Decision:
-        """Return a decision that keeps the current batch size, with the given reason. Local."""
+        """Return a decision that keeps the current batch size, with the given reason."""
         return Decision(self.batch_size, reason=f"kept {self.batch_size}: {reason}", facts=facts)
 
     def change_batch_size(self, batch: int, reason: str, facts: DecisionFacts) -> Decision:
-        """Return a decision that changes the batch size, with the given reason. Local."""
+        """Return a decision that changes the batch size, with the given reason."""
         return Decision(batch, reason=f"{self.batch_size} -> {batch}: {reason}", facts=facts)
 
     def state(self) -> State:
-        """Return the batch size, and when it was last checked and changed, to checkpoint. Local."""
+        """Return the batch size, and when it was last checked and changed, to checkpoint."""
         return State(
             counters={
                 "batch": self.batch_size,
@@ -81,7 +76,7 @@ class PeriodicBatchPolicy(ABC):
         )
 
     def load_state(self, state: State) -> None:
-        """Restore the batch size from a checkpoint, clamped to the configured bounds. Local."""
+        """Restore the batch size from a checkpoint, clamped to the configured bounds."""
         counters = state.counters
         saved_batch = int(counters.get("batch") or self._config.batch_global)
         # The run may resume with other bounds than it was saved with.

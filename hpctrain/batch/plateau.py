@@ -39,7 +39,7 @@ LossHistory = Sequence[tuple[int, float]]
 
 @dataclass
 class PlateauTest:
-    """Detects a loss plateau and tests whether half the batch size ends it. Local.
+    """Detects a loss plateau and tests whether half the batch size ends it.
 
     The field names are checkpoint keys.
     """

@@ -96,7 +96,7 @@ class BatchPolicy(Stateful, Protocol):
     """Interface of a policy that chooses each step's batch size, identically on all ranks."""
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the batch size and learning rate factor for the next step. Local.
+        """Return the batch size and learning rate factor for the next step.
 
         Set the decision's `reason` whenever a change was considered, even if the batch size stays.
         """

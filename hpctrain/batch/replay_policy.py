@@ -35,7 +35,7 @@ _N_REPLAYED_KEY = "told"
 
 
 def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
-    """Create a policy that repeats the batch sizes which an earlier run recorded. Local.
+    """Create a policy that repeats the batch sizes which an earlier run recorded.
 
     They are read from that run's batch_plan.jsonl, the batch plan, unless `batch.plan` lists them.
 
@@ -54,7 +54,7 @@ def build_batch_size_replay(config: Replay) -> BatchSizeReplayPolicy:
 
 
 def load_recorded_batch_sizes(config: Replay) -> list[RecordedBatchDecision]:
-    """Read the batch sizes that an earlier run recorded in its batch_plan.jsonl. Local.
+    """Read the batch sizes that an earlier run recorded in its batch_plan.jsonl.
 
     The config key `batch.plan` names that file, or the run directory that contains it, or lists
     the batch sizes itself.
@@ -94,7 +94,7 @@ class RecordedBatchDecision(BaseModel):
 
 
 def read_batch_plan_file(path: Path) -> list[RecordedBatchDecision]:
-    """Parse batch_plan.jsonl, the file in which a run records its batch size decisions. Local.
+    """Parse batch_plan.jsonl, the file in which a run records its batch size decisions.
 
     It checks that the sample counts at which the decisions take effect start at 0 and increase.
 
@@ -144,7 +144,7 @@ class BatchSizeReplayPolicy:
         self.n_replayed = 0
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the recorded batch size and learning rate factor for the next step. Local.
+        """Return the recorded batch size and learning rate factor for the next step.
 
         Raises:
             ConfigError: the recorded run split its batches differently to measure the noise.
@@ -169,14 +169,11 @@ class BatchSizeReplayPolicy:
         return Decision(line.batch_global, line.lr_gain, reason, {"action": "replay"})
 
     def state(self) -> State:
-        """Return how many recorded batch size decisions have been repeated, to checkpoint.
-
-        Local.
-        """
+        """Return how many recorded batch size decisions have been repeated, to checkpoint."""
         return State(counters={_N_REPLAYED_KEY: self.n_replayed})
 
     def load_state(self, state: State) -> None:
-        """Restore the position in the recorded batch size decisions from a checkpoint. Local."""
+        """Restore the position in the recorded batch size decisions from a checkpoint."""
         self.n_replayed = int(state.counters.get(_N_REPLAYED_KEY) or 0)
 
 

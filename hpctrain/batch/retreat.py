@@ -41,7 +41,7 @@ _ROLLED_BACK_KEY = "went_back"
 
 @dataclass
 class BatchIncreaseRollback:
-    """Tracks batch size increases, detects harmful ones and blocks them for a while. Local."""
+    """Tracks batch size increases, detects harmful ones and blocks them for a while."""
 
     growths: list[tuple[int, float]] = field(default_factory=list)
     """(previous batch size, lower end of B_S) of each increase still in effect, oldest first."""

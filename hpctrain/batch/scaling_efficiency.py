@@ -37,13 +37,13 @@ def statistical_efficiency(batch: float, b_s: float) -> float:
 
     The result is in (0, 1]. `b_s` is B_S, the gradient noise scale plus 1.
 
-    Local, pure.
+    Pure.
     """
     return 1.0 / (1.0 + (batch - 1.0) / b_s)
 
 
 def compute_goodput(batch: float, b_s: float, times: StepTimes) -> float:
-    """Return the goodput: samples per second times statistical efficiency. Local, pure."""
+    """Return the goodput: samples per second times statistical efficiency. Pure."""
     step_s = times.fixed_s + times.per_sample_s * batch
     return batch / step_s * statistical_efficiency(batch, b_s)
 
@@ -51,7 +51,7 @@ def compute_goodput(batch: float, b_s: float, times: StepTimes) -> float:
 def optimal_batch_size(b_s: float, times: StepTimes) -> float:
     """Return B*, the batch size with the most training progress per second (goodput).
 
-    Local, pure.
+    Pure.
     """
     return math.sqrt(times.b_half * max(b_s - 1.0, 0.0))
 
@@ -59,7 +59,7 @@ def optimal_batch_size(b_s: float, times: StepTimes) -> float:
 def relative_goodput_gain(target: int, batch: int, b_s: float, times: StepTimes) -> float:
     """Return the relative gain in training progress per second from changing the batch size.
 
-    It compares the goodput at the batch size `target` with that at `batch`. Local, pure.
+    It compares the goodput at the batch size `target` with that at `batch`. Pure.
     """
     return compute_goodput(target, b_s, times) / compute_goodput(batch, b_s, times) - 1.0
 
@@ -69,13 +69,13 @@ def max_efficient_batch_size(b_s: float, floor: float) -> float:
 
     That progress relative to batch size 1, the statistical efficiency, must be at least `floor`.
 
-    Local, pure.
+    Pure.
     """
     return (1.0 / floor - 1.0) * b_s + 1.0
 
 
 def calibrate_gradient_noise_scale(b_s: float, factor: float) -> float:
-    """Multiply a measured gradient noise scale by a calibration factor. Local, pure.
+    """Multiply a measured gradient noise scale by a calibration factor. Pure.
 
     Both `b_s` and the result are values of B_S, which is the noise scale plus 1.
     """
@@ -85,7 +85,7 @@ def calibrate_gradient_noise_scale(b_s: float, factor: float) -> float:
 def candidate_batch_sizes(config: AdaptiveTable) -> list[int]:
     """Return the initial batch size times powers of two, within the bounds, ascending.
 
-    Sizes below the initial one are included only if they divide it exactly. Local, pure.
+    Sizes below the initial one are included only if they divide it exactly. Pure.
     """
     sizes = [config.batch_global]
     while sizes[0] % 2 == 0 and sizes[0] // 2 >= config.smallest:
@@ -100,7 +100,7 @@ def find_violated_batch_bound(best: float, above: Bounds, below: Bounds) -> str 
 
     `above` and `below` hold the upper and the lower limits by name.
 
-    Local, pure.
+    Pure.
     """
     name = min(above, key=lambda key: above[key])
     if best > above[name]:
@@ -114,7 +114,7 @@ def gradient_noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
 
     They are written to batch_plan.jsonl; unknown values are None.
 
-    Local, pure.
+    Pure.
     """
     if noise is None:
         return {}
@@ -129,14 +129,14 @@ def gradient_noise_log_fields(noise: NoiseEstimate | None) -> DecisionFacts:
 
 
 def format_percent(share: float) -> str:
-    """Format a fraction as a whole percentage, such as "5 %". Local, pure."""
+    """Format a fraction as a whole percentage, such as "5 %". Pure."""
     return f"{100.0 * share:.0f} %"
 
 
 def format_noise_interval(noise: NoiseEstimate) -> str:
     """Format the gradient noise estimate B_S and its confidence interval for a log message.
 
-    If the estimate is too uncertain (not resolved), only its lower bound is shown. Local, pure.
+    If the estimate is too uncertain (not resolved), only its lower bound is shown. Pure.
     """
     if not noise.resolved:
         return f"B_S is at least {noise.low:.0f}"
@@ -148,7 +148,7 @@ def step_time_log_fields(b_s: float, times: StepTimes) -> DecisionFacts:
 
     They are written to batch_plan.jsonl.
 
-    Local, pure.
+    Pure.
     """
     return {
         "fixed_s": times.fixed_s,
@@ -171,7 +171,7 @@ def select_batch_size(
 
     The current size is kept unless the gain is significant.
 
-    Local, pure.
+    Pure.
 
     Args:
         batch: Current global batch size.

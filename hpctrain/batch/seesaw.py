@@ -38,7 +38,7 @@ class SeesawPolicy:
         """Global batch size of the last decision."""
 
     def decide(self, seen: PolicyInputs) -> Decision:
-        """Return the batch size and learning rate factor that the schedule has reached. Local."""
+        """Return the batch size and learning rate factor that the schedule has reached."""
         config = self._config
         batch = start = config.batch_global
         # After k doublings, batch / start is 2^k. Double again if the factor has halved once more.
@@ -54,9 +54,9 @@ class SeesawPolicy:
         return Decision(batch, gain, reason, {"action": action, "lr_decay": seen.lr_decay})
 
     def state(self) -> State:
-        """Return the current batch size, for the checkpoint. Local."""
+        """Return the current batch size, for the checkpoint."""
         return State(counters={"batch": self.batch_size})
 
     def load_state(self, state: State) -> None:
-        """Restore the current batch size from a checkpoint. Local."""
+        """Restore the current batch size from a checkpoint."""
         self.batch_size = int(state.counters.get("batch") or self._config.batch_global)

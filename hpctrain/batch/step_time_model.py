@@ -69,7 +69,7 @@ class _StepTimesAtBatchSize:
 
 
 class StepTimeEstimator:
-    """Fits the step time as a linear function of the batch size. Local.
+    """Fits the step time as a linear function of the batch size.
 
     Its inputs are identical on all ranks, so the fit is too.
     """
@@ -81,7 +81,7 @@ class StepTimeEstimator:
     def record_reduced_totals(
         self, previous: SummedStepStats, sums: SummedStepStats, ranks: int, planned: int | None
     ) -> None:
-        """Record the mean step time between two all-reduces of the running totals. Local.
+        """Record the mean step time between two all-reduces of the running totals.
 
         `planned` is the intended batch size. It is recorded in place of the measured mean batch
         size if the two are close.
@@ -103,7 +103,7 @@ class StepTimeEstimator:
     def record_step_time(
         self, batch_global: int, step_s: float, compute_s: float
     ) -> StepTimes | None:
-        """Record the duration of one step and return the updated step time model. Local.
+        """Record the duration of one step and return the updated step time model.
 
         Args:
             batch_global: Global batch size of the step.
@@ -128,7 +128,7 @@ class StepTimeEstimator:
 
     @property
     def step_times(self) -> StepTimes | None:
-        """The fitted linear model of step time versus batch size. Local.
+        """The fitted linear model of step time versus batch size.
 
         It is None while too few steps have been timed.
         """
@@ -156,7 +156,7 @@ class StepTimeEstimator:
         return State({"steps": Placed(rows_N4, resize="reset")}, {_N_STEPS_KEY: self._n_steps})
 
     def load_state(self, state: State) -> None:
-        """Restore the recorded step times; start empty if the world size changed. Local."""
+        """Restore the recorded step times; start empty if the world size changed."""
         self._sizes = {}
         self._n_steps = int(state.counters.get(_N_STEPS_KEY) or 0)
         if "steps" not in state.tensors:

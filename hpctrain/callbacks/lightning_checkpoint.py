@@ -28,7 +28,7 @@ _TENSOR_REFERENCE_KEY = "hpctrain.tensor"
 
 
 def run_save_hooks(trainer: Any) -> dict[str, Any]:
-    """Call Lightning's `on_save_checkpoint` hooks, and return the checkpoint dictionary. Local.
+    """Call Lightning's `on_save_checkpoint` hooks, and return the checkpoint dictionary.
 
     The model's tensors, the optimizers and the schedulers are left out: hpctrain saves them
     separately.
@@ -56,7 +56,7 @@ def run_save_hooks(trainer: Any) -> dict[str, Any]:
 def run_load_hooks(
     trainer: Any, state: dict[str, Any], tensors: Callable[[str], Tensor], states: dict[str, Any]
 ) -> None:
-    """Call the load hooks of the module, data module and callbacks, in Lightning's order. Local.
+    """Call the load hooks of the module, data module and callbacks, in Lightning's order.
 
     Args:
         trainer: The Lightning trainer.
@@ -81,14 +81,14 @@ def run_load_hooks(
 
 
 def overrides_on_load_checkpoint(trainer: Any) -> bool:
-    """Return True if the module, a callback or the plugin defines `on_load_checkpoint`. Local."""
+    """Return True if the module, a callback or the plugin defines `on_load_checkpoint`."""
     owners = [trainer.lightning_module, trainer.precision_plugin, *trainer.callbacks]
     defaults = (lightning.LightningModule.on_load_checkpoint, lightning.Callback.on_load_checkpoint)
     return any(type(owner).on_load_checkpoint not in defaults for owner in owners)
 
 
 def optim_and_scheduler_states(trainer: Any) -> dict[str, Any]:
-    """Return the current optimizer and scheduler states, under Lightning's keys. Local."""
+    """Return the current optimizer and scheduler states, under Lightning's keys."""
     # ZeroRedundancyOptimizer has no state_dict() until the ranks have gathered it.
     optimizers = [getattr(optimizer, "optim", optimizer) for optimizer in trainer.optimizers]
     return {
@@ -108,7 +108,7 @@ def _standard_entries(trainer: Any, states: dict[str, Any], fit_loop: Any) -> di
 
 
 def named_params_and_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the parameters and persistent buffers by their names in a checkpoint. Local."""
+    """Return the parameters and persistent buffers by their names in a checkpoint."""
     persistent = module.state_dict().keys()
     tensors: list[tuple[str, str, Tensor]] = [("param", n, p) for n, p in module.named_parameters()]
     tensors += [("buffer", n, b) for n, b in module.named_buffers() if n in persistent]
@@ -117,7 +117,7 @@ def named_params_and_buffers(module: nn.Module) -> dict[str, Tensor]:
 
 
 def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
-    """Copy nested containers, replacing each parameter or buffer of the model by its name. Local.
+    """Copy nested containers, replacing each parameter or buffer of the model by its name.
 
     This keeps a checkpoint from storing those tensors twice.
     """
@@ -134,7 +134,7 @@ def replace_tensors_with_names(value: Any, module: nn.Module) -> Any:
 
 
 def replace_names_with_tensors(value: Any, tensors: Callable[[str], Tensor]) -> Any:
-    """Copy nested containers, replacing each parameter or buffer name by the model's tensor. Local.
+    """Copy nested containers, replacing each parameter or buffer name by the model's tensor.
 
     This is the inverse of `replace_tensors_with_names`.
     """
@@ -161,7 +161,7 @@ def _tensor_memory_key(tensor: Tensor) -> object:
 
 
 def list_pruned_tensors(module: nn.Module) -> list[tuple[str, str]]:
-    """Return the submodule and the name of each tensor that has a pruning mask. Local."""
+    """Return the submodule and the name of each tensor that has a pruning mask."""
     return [
         (path, torch_compat.pruned_tensor_name(hook))
         for path, part in module.named_modules()
@@ -171,10 +171,7 @@ def list_pruned_tensors(module: nn.Module) -> list[tuple[str, str]]:
 
 
 def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
-    """Add the `torch.nn.utils.prune` masks that a saved state expects and the module lacks.
-
-    Local.
-    """
+    """Add the `torch.nn.utils.prune` masks that a saved state expects and the module lacks."""
     present = set(list_pruned_tensors(module))
     for path, name in saved:
         if (path, name) not in present:
@@ -184,7 +181,7 @@ def add_pruning_masks(module: nn.Module, saved: list[tuple[str, str]]) -> None:
 def lottery_ticket_weights(trainer: Any) -> list[nn.Parameter]:
     """Return the original weights to which Lightning's `ModelPruning` resets a pruned model.
 
-    That callback keeps them for the lottery ticket method, but does not checkpoint them. Local.
+    That callback keeps them for the lottery ticket method, but does not checkpoint them.
     """
     return [
         parameter

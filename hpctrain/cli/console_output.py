@@ -18,8 +18,6 @@ def print_escaped(
 ) -> None:
     """Print untrusted text, such as a run folder's contents, with control characters escaped.
 
-    Local.
-
     Args:
         text: Its control characters are shown as symbols, and characters that the locale cannot
             encode as TOML escape sequences.
@@ -37,7 +35,7 @@ def print_escaped(
 
 
 def print_to_stderr(text: str) -> None:
-    """Print a note or a warning to stderr, prefixed with the program's name. Local."""
+    """Print a note or a warning to stderr, prefixed with the program's name."""
     print_escaped(f"hpctrain: {text}", file=sys.stderr)
 
 
@@ -51,7 +49,7 @@ def _escape_non_ascii(character: str) -> str:
 
 
 def make_rich_console() -> Console:
-    """Create a rich console: color on a terminal, ASCII if the locale is not UTF-8. Local."""
+    """Create a rich console: color on a terminal, ASCII if the locale is not UTF-8."""
     import os
 
     from hpctrain.runs import terminal_output
@@ -63,7 +61,7 @@ def make_rich_console() -> Console:
 
 
 def unmute_stderr_on_all_ranks() -> None:
-    """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts. Local.
+    """Restore stderr on ranks above 0 and cancel the startup timeout, before MPI starts.
 
     Those ranks were muted at startup, but from here on an error may occur on one rank alone.
     """

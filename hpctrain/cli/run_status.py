@@ -18,7 +18,7 @@ from hpctrain.runs.status_text import format_status, read_status_or_raise
 
 
 def describe_runs(path: Path, *, as_json: bool) -> str:
-    """Return the state and the node-hours of a run, or the table of a folder of runs. Local.
+    """Return the state and the node-hours of a run, or the table of a folder of runs.
 
     Raises:
         UsageError: There is no run, or JSON is asked for a folder of runs.

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
-    """Load the configuration of a run folder. Local.
+    """Load the configuration of a run folder.
 
     It first lists the user-defined functions outside the project that the configuration imports,
     because the folder may come from somebody else.

@@ -18,8 +18,6 @@ _timers: list[threading.Timer] = []
 def arm_startup_timeout(warn: Callable[[str], None], after_s: float = WARN_AFTER_S) -> None:
     """Start timers that warn if the program's startup is slow, and exit with 71 after an hour.
 
-    Local.
-
     They cover the imports and the reading of the command's files, until `cancel_startup_timeout`.
 
     Args:
@@ -43,9 +41,6 @@ def arm_startup_timeout(warn: Callable[[str], None], after_s: float = WARN_AFTER
 
 
 def cancel_startup_timeout() -> None:
-    """Cancel the timers that detect a hung startup, once MPI is about to start or a command ends.
-
-    Local.
-    """
+    """Cancel the timers for a hung startup, once MPI is about to start or a command ends."""
     while _timers:
         _timers.pop().cancel()

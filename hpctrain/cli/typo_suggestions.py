@@ -36,7 +36,7 @@ _COMMON_OPTION_HINTS = {
 
 
 def explain_usage_error(error: Any, argv: Sequence[str]) -> str:
-    """Turn a command-line parse error into a one-line message with a suggested fix. Local.
+    """Turn a command-line parse error into a one-line message with a suggested fix.
 
     Args:
         error: The exception that typer's parser raised.

@@ -16,7 +16,7 @@ _REMEDY = (
 
 
 def describe_outdated_packages() -> str:
-    """Return the version, folder and remedy of each outdated requirement; "" for none. Local."""
+    """Return the version, folder and remedy of each outdated requirement; "" for none."""
     lines = []
     for name, minimum in _read_minimum_versions():
         # A missing package is skipped here, because importing it gives a clear error.

@@ -60,7 +60,7 @@ class AcceptsReleasedNames:
 
 
 def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED) -> _Method:
-    """Give a rule, exchange or regularizer both its old and new names, and return it. Local.
+    """Give a rule, exchange or regularizer both its old and new names, and return it.
 
     This covers a class that only implements a protocol, and attributes that are set on the object.
     """
@@ -75,7 +75,7 @@ def alias_renamed_methods(method: _Method, renamed: Mapping[str, str] = RENAMED)
 
 
 def alias_exchange_names(exchange: _Method) -> _Method:
-    """Apply `alias_renamed_methods` to an exchange of any base class. Local."""
+    """Apply `alias_renamed_methods` to an exchange of any base class."""
     cls: Any = type(exchange)
     # "current" is the released name of `awaited_bucket_index`, where -1 means no bucket.
     is_only_on_object = "current" in dir(exchange) and not hasattr(cls, "current")

@@ -33,7 +33,7 @@ def kernel(
     """Return a decorator that compiles a function for one signature, or loads it from the cache.
 
     The kernel releases the interpreter lock. If the cache is damaged or cannot be written, the
-    kernel is compiled in memory. Local.
+    kernel is compiled in memory.
 
     Without `allocates`, the kernel cannot create arrays, but counts no references either. Each
     count is an atomic operation, which waits for all pending writes to memory.

@@ -23,7 +23,7 @@ MIN_ELEMENTS_PER_THREAD = 1 << 17
 def map_over_ranges(
     function: Callable[[int, int], _Result], n_units: int, unit_elements: float
 ) -> list[_Result]:
-    """Call `function(start, stop)` for consecutive parts of `range(n_units)`, in threads. Local.
+    """Call `function(start, stop)` for consecutive parts of `range(n_units)`, in threads.
 
     It uses as many threads as torch does. The function must release the interpreter lock, as numba
     kernels do.
@@ -50,7 +50,7 @@ def map_over_ranges(
 def map_over_items(
     function: Callable[[_Item], _Result], items: Sequence[_Item], elements: Sequence[int]
 ) -> list[_Result]:
-    """Return `function(item)` for all items, computed in threads. Local.
+    """Return `function(item)` for all items, computed in threads.
 
     The threads get about equal sums of `elements`, which holds the size of each item.
     """
@@ -66,7 +66,7 @@ def map_over_items(
 
 
 def concatenate_parts(parts: Sequence[tuple[np.ndarray, ...]]) -> tuple[np.ndarray, ...]:
-    """Concatenate the first arrays of all parts, the second ones, and so on. Local."""
+    """Concatenate the first arrays of all parts, the second ones, and so on."""
     if len(parts) == 1:
         return parts[0]
     return tuple(np.concatenate(arrays) for arrays in zip(*parts, strict=True))

@@ -38,7 +38,7 @@ class _PowerSgdMatrixViews:
 
 
 class LowRankFactors:
-    """The PowerSGD factors P and Q and the residuals of a list of gradient matrices. Local.
+    """The PowerSGD factors P and Q and the residuals of a list of gradient matrices.
 
     Args:
         grads: (rows, columns) views of the gradients; overwritten.
@@ -136,7 +136,7 @@ class LowRankFactors:
 
 
 def choose_factor_rank(shape: torch.Size, max_rank: int, min_compression_rate: float) -> int:
-    """Return the rank k of a parameter's PowerSGD factors; 0 to leave it uncompressed. Local.
+    """Return the rank k of a parameter's PowerSGD factors; 0 to leave it uncompressed.
 
     Args:
         shape: The parameter's shape; it is treated as a matrix with shape[0] rows.

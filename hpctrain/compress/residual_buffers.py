@@ -11,7 +11,7 @@ Vector = TypeVar("Vector", np.ndarray, Tensor)
 
 
 class ResidualBuffers(Generic[Vector]):
-    """Holds an error-feedback residual, the part of past gradients not yet sent. Local.
+    """Holds an error-feedback residual, the part of past gradients not yet sent.
 
     The residual can be rolled back to a snapshot without being copied.
 

@@ -18,13 +18,13 @@ RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
 
 
 def printed_spelling(dotted: str) -> str:
-    """Return a section, a dotted key or a kind as hpctrain prints it: "optimizer.kind". Local."""
+    """Return a section, a dotted key or a kind as hpctrain prints it: "optimizer.kind"."""
     first, dot, rest = dotted.partition(".")
     return _PRINTED.get(first, first) + dot + rest
 
 
 def with_printed_spelling(tree: dict[str, Any]) -> dict[str, Any]:
-    """Return a copy of a complete configuration, spelled as hpctrain prints it. Local."""
+    """Return a copy of a complete configuration, spelled as hpctrain prints it."""
     printed = {printed_spelling(name): section for name, section in tree.items()}
     if tree["exchange"]["kind"] == "quantise":
         printed["exchange"] = tree["exchange"] | {"kind": "quantize"}
@@ -32,7 +32,7 @@ def with_printed_spelling(tree: dict[str, Any]) -> dict[str, Any]:
 
 
 def split_config_key(dotted: str) -> tuple[str, ...]:
-    """Split a config key such as "optimizer.kind" at its dots. Local.
+    """Split a config key such as "optimizer.kind" at its dots.
 
     An alternative spelling of the section is replaced by the canonical one, here "optimiser".
     """
@@ -41,7 +41,7 @@ def split_config_key(dotted: str) -> tuple[str, ...]:
 
 
 def resolve_config_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
-    """Return a copy of a config dictionary with alternative and outdated names replaced. Local.
+    """Return a copy of a config dictionary with alternative and outdated names replaced.
 
     For example, the section "optimizer" becomes "optimiser".
 
@@ -67,7 +67,7 @@ def resolve_config_aliases(layer: dict[str, Any], label: str) -> dict[str, Any]:
 
 
 def add_aliases_to_schema(schema: dict[str, Any]) -> None:
-    """Make a configuration's JSON schema accept the aliases and renamed keys, in place. Local."""
+    """Make a configuration's JSON schema accept the aliases and renamed keys, in place."""
     properties = schema["properties"]
     definitions = schema["$defs"]
     schema["patternProperties"] = {f"^{a}$": properties[n] for a, n in SECTION_ALIASES.items()}

@@ -17,7 +17,7 @@ from hpctrain.transport.network_hierarchy import HardwareHierarchy
 def estimate_bytes_per_parameter(
     run: Run, nodes: int, ranks_per_node: int
 ) -> CheckpointSize | None:
-    """Return a checkpoint's bytes per parameter. Local.
+    """Return a checkpoint's bytes per parameter.
 
     An optimizer class is assumed to keep two vectors, as Adam does. The result is None if the
     layout is invalid, or depends on switches or NUMA domains, which only a running job knows.

@@ -18,7 +18,7 @@ _TOML_TYPES = (bool, int, float, str, date, time, Table, type(None))
 
 
 def to_toml_types(value: Any, key: str = "") -> Any:
-    """Convert functions and classes to "module:name", and tuples and arrays to lists. Local.
+    """Convert functions and classes to "module:name", and tuples and arrays to lists.
 
     Args:
         value: A configuration dictionary, or a value inside one.

@@ -40,7 +40,7 @@ runs keep that size even if the key is now unset.
 
 
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
-    """Return the training-relevant settings that differ between two configurations. Local.
+    """Return the training-relevant settings that differ between two configurations.
 
     They come in the order of the sections. Both sides have their defaults filled in, so spelling
     out a default is no change. If a section changed its `kind`, the keys that only one of the kinds
@@ -61,7 +61,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
 
 
 def key_affects_training(key: str) -> bool:
-    """Return True if a config key can influence training. Local.
+    """Return True if a config key can influence training.
 
     Keys for the run's name, logging, checkpoints and the hang watchdog cannot.
     """
@@ -69,7 +69,7 @@ def key_affects_training(key: str) -> bool:
 
 
 def flatten_config(run: Run) -> dict[str, Any]:
-    """Return every setting by its dotted key, defaults included. Local, pure.
+    """Return every setting by its dotted key, defaults included. Pure.
 
     The sections of a list are numbered from 0: `sync.0.period`.
     """
@@ -77,7 +77,7 @@ def flatten_config(run: Run) -> dict[str, Any]:
 
 
 def iter_dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    """Yield (dotted key, value) for each setting in nested sections. Local, pure."""
+    """Yield (dotted key, value) for each setting in nested sections. Pure."""
     for key, value in tree.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             value = {str(index): section for index, section in enumerate(value)}

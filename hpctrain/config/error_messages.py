@@ -49,7 +49,7 @@ _EXAMPLE_KEYS = {
 def format_validation_errors(
     error: ValidationError, root: ModelType, tree: ConfigTree, label: str, origins: Origins
 ) -> str:
-    """Format a configuration's validation errors, one per line and up to a limit. Local.
+    """Format a configuration's validation errors, one per line and up to a limit.
 
     The arguments are those of `format_validation_error`.
     """
@@ -82,7 +82,7 @@ def format_validation_errors(
 def format_validation_error(
     error: Any, root: ModelType, tree: ConfigTree, label: str, origins: Origins
 ) -> str:
-    """Format one pydantic error as a line for the author of the configuration. Local.
+    """Format one pydantic error as a line for the author of the configuration.
 
     Args:
         error: An entry of `ValidationError.errors()`.
@@ -159,7 +159,7 @@ def _respell_as_import_path(name: str) -> str:
 
 
 def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
-    """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name. Local."""
+    """Return the "did you mean ...? (allowed: ...)" suffix for an invalid name."""
     value = normalize("NFKC", truncate_for_message(str(value))).strip(" .,;")
     allowed = [printed_spelling(name) for name in allowed]
     by_casefold = {name.casefold(): name for name in allowed}
@@ -180,7 +180,7 @@ def format_did_you_mean(value: object, allowed: Sequence[str]) -> str:
 def suggest_config_key(
     path: KeyPath, root: ModelType, tree: ConfigTree
 ) -> tuple[KeyPath, str] | None:
-    """Guess which config key the user meant by an unknown one. Local.
+    """Guess which config key the user meant by an unknown one.
 
     It recognizes other frameworks' names, such as `learning_rate`, and keys in the wrong section.
 

@@ -46,7 +46,7 @@ class _TomlSection:
 
 
 def list_example_configs() -> dict[str, Path]:
-    """Return the path of each packaged example configuration by name, alphabetically. Local."""
+    """Return the path of each packaged example configuration by name, alphabetically."""
     return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.glob("*.toml")))
 
 
@@ -56,7 +56,7 @@ def example_config_name(name_or_path: str) -> str:
 
 
 def describe_example_config(path: Path) -> str:
-    """Describe an example config file by the first clause of its opening comment. Local."""
+    """Describe an example config file by the first clause of its opening comment."""
     comment = " ".join(line.lstrip("# ") for line in _leading_comment_lines(read_config_text(path)))
     without_asides = re.sub(r" \(.*?\)|\.toml", "", comment)
     clauses = re.split(r"[.:;](?: |$)", without_asides)
@@ -64,7 +64,7 @@ def describe_example_config(path: Path) -> str:
 
 
 def render_example_config(name: str) -> str:
-    """Return an example configuration as self-contained TOML text, with its comments. Local.
+    """Return an example configuration as self-contained TOML text, with its comments.
 
     The files that it inherits from through `base` are merged into it.
 

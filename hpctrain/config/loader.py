@@ -76,7 +76,7 @@ class LoadedConfig:
 
 
 def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> LoadedConfig:
-    """Read, merge and validate a configuration. Local; touches neither MPI nor data.
+    """Read, merge and validate a configuration. It touches neither MPI nor data.
 
     Args:
         source: A TOML file; None for the built-in digits run.
@@ -98,7 +98,7 @@ def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> Loa
 def merge_config_layers(
     source: ConfigPath | None, overrides: Sequence[str] = ()
 ) -> tuple[ConfigTree, dict[KeyPath, str], str]:
-    """Merge a config file, the files that it inherits from and the `--set` overrides. Local.
+    """Merge a config file, the files that it inherits from and the `--set` overrides.
 
     The result is not validated.
 
@@ -160,7 +160,7 @@ def _read_packaged_example(name: str) -> ConfigTree:
 
 
 def load_config_from_dict(mapping: Mapping[str, Any]) -> LoadedConfig:
-    """Validate a configuration dictionary, as `hpctrain.train({...})` takes it. Local.
+    """Validate a configuration dictionary, as `hpctrain.train({...})` takes it.
 
     It may contain functions and classes.
 
@@ -181,7 +181,7 @@ def validate_config(
     *,
     is_saved: bool = False,
 ) -> Run:
-    """Validate a configuration dictionary, and return it as the pydantic model `Run`. Local.
+    """Validate a configuration dictionary, and return it as the pydantic model `Run`.
 
     Args:
         tree: The merged layers.
@@ -212,7 +212,7 @@ def validate_config(
 
 
 def parse_cli_overrides(overrides: Sequence[str]) -> ConfigTree:
-    """Parse `section.key=value` strings from `--set` into one configuration tree. Local.
+    """Parse `section.key=value` strings from `--set` into one configuration tree.
 
     Raises:
         ConfigError: A string is malformed or exceeds a limit, or a key is given below a plain
@@ -240,7 +240,7 @@ def parse_cli_overrides(overrides: Sequence[str]) -> ConfigTree:
 
 
 def config_json_schema() -> dict[str, Any]:
-    """Return the JSON schema of a TOML configuration file. Local.
+    """Return the JSON schema of a TOML configuration file.
 
     It includes alternative spellings, and the key `base`, which names a file to inherit from.
     """

@@ -20,7 +20,7 @@ _PRESENT_METHODS = ("topk", "", "diversity")
 
 
 def replaced_example_warning(folder: Path, requested: LoadedConfig) -> str:
-    """Return a warning if a newer example `full` would resume an older one's run, else "". Local.
+    """Return a warning if a newer example `full` would resume an older one's run, else "".
 
     The caller then uses the folder's configuration. The examples are recognized by their
     methods, because users copy and rename the file, and `submit` does too.

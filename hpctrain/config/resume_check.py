@@ -32,13 +32,13 @@ _INFERRED_DATA_KEYS = tuple(f"data.{key}" for key in (*_STATISTICS, "classes", "
 
 
 def find_run_config(run: Path) -> Path | None:
-    """Return the path of a run directory's config.toml, or None if it has none. Local."""
+    """Return the path of a run directory's config.toml, or None if it has none."""
     config = run / "config.toml"
     return config if config.is_file() else None
 
 
 def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
-    """Return the configuration that a checkpoint was trained with; None if unknown. Local.
+    """Return the configuration that a checkpoint was trained with; None if unknown.
 
     Args:
         run: The checkpoint's run directory.
@@ -54,7 +54,7 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
 
 
 def with_saved_defaults(run: Run, folder: Path) -> Run:
-    """Adjust a configuration so that a run keeps the defaults with which it began. Local.
+    """Adjust a configuration so that a run keeps the defaults with which it began.
 
     Up to 0.7.0, top-k applied AdamW before the selection, unless `gives` was set.
     """
@@ -74,7 +74,7 @@ def with_saved_defaults(run: Run, folder: Path) -> Run:
 
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
-    """Adjust a configuration so that a resumed run labels, reads and splits data as before. Local.
+    """Adjust a configuration so that a resumed run labels, reads and splits data as before.
 
     hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
     0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
@@ -130,7 +130,7 @@ def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, An
 
 
 def describe_kept_forecast(requested: Run, resumed: Run) -> str:
-    """Return a warning if a resumed forecast cannot take the requested inputs or targets. Local."""
+    """Return a warning if a resumed forecast cannot take the requested inputs or targets."""
     kept = [
         f"{change.key} = {change.after} instead of {change.before}"
         for change in diff_configs(requested, resumed)
@@ -153,7 +153,7 @@ def _has_non_nfc_unicode(value: object) -> bool:
 
 
 def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
-    """Return True if the run in this directory is complete with these settings. Local.
+    """Return True if the run in this directory is complete with these settings.
 
     A run whose training length is increased is not complete: it resumes, whatever its settings.
 
@@ -177,7 +177,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
 
 
 def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> None:
-    """Raise if a complete run was trained with settings other than the requested ones. Local.
+    """Raise if a complete run was trained with settings other than the requested ones.
 
     A run of another release is not compared, since its defaults may have differed.
 

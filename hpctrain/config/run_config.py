@@ -77,19 +77,13 @@ class Run(Table):
 
     @property
     def needs_gradient_noise(self) -> bool:
-        """True if the batch size policy or the learning rate uses measured gradient noise.
-
-        Local.
-        """
+        """True if the batch size policy or the learning rate uses measured gradient noise."""
         # "epoch" is DiveBatch's estimate, which sums the noise measurements of a whole epoch.
         return bool(self.batch.needs & {"noise", "epoch"}) or self.lr.kind == "adascale"
 
     @property
     def is_asynchronous(self) -> bool:
-        """True if model replicas train at their own pace, so their step counts may differ.
-
-        Local.
-        """
+        """True if model replicas train at their own pace, so their step counts may differ."""
         return any(rule.own_pace for rule in self.sync)
 
     @model_validator(mode="before")
@@ -205,8 +199,6 @@ class Run(Table):
         """Return the names of the groups of ranks that communicate, such as "node" or "world".
 
         These are the groups within which gradients are averaged or parameters are synchronized.
-
-        Local.
         """
         return scopes_in_use([self.exchange, *self.sync])
 

@@ -16,7 +16,7 @@ from hpctrain.config_base import Table
 
 
 def add_field_descriptions(schema: dict[str, Any], table: type[Table]) -> None:
-    """Add each field's docstring to a JSON schema as its description, in place. Local.
+    """Add each field's docstring to a JSON schema as its description, in place.
 
     Args:
         schema: The result of `table.model_json_schema()`.

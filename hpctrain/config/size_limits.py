@@ -25,7 +25,7 @@ _DEEP_KEY = rf"[\n\[{{,](?:[ \t]*{_KEY_PART}[ \t]*\.){{{MAX_DEPTH}}}"
 
 
 def check_toml_key_depth(text: str, label: str) -> None:
-    """Reject TOML text with an overlong dotted key, which takes quadratic time to parse. Local.
+    """Reject TOML text with an overlong dotted key, which takes quadratic time to parse.
 
     Raises:
         ConfigError: A key has more than `MAX_DEPTH` parts.
@@ -36,7 +36,7 @@ def check_toml_key_depth(text: str, label: str) -> None:
 
 
 def check_depth_and_int_size(value: object, label: str, depth: int = 0) -> None:
-    """Reject parsed values that are nested too deeply or contain too long an integer. Local.
+    """Reject parsed values that are nested too deeply or contain too long an integer.
 
     Raises:
         ConfigError: The message names `label` and the limit.
@@ -52,5 +52,5 @@ def check_depth_and_int_size(value: object, label: str, depth: int = 0) -> None:
 
 
 def truncate_for_message(text: str) -> str:
-    """Truncate a user's text to a length that fits into an error message. Local."""
+    """Truncate a user's text to a length that fits into an error message."""
     return text if len(text) <= _SHOWN_CHARACTERS else f"{text[:_SHOWN_CHARACTERS]}..."

@@ -53,7 +53,7 @@ The limit is needed because the text is parsed again for each candidate line.
 
 
 def explain_toml_syntax_error(text: str, error: str) -> str:
-    """Return the location of a TOML syntax error and, if possible, the corrected line. Local.
+    """Return the location of a TOML syntax error and, if possible, the corrected line.
 
     Args:
         text: The text that failed to parse.
@@ -131,7 +131,7 @@ def _no_break_space_hint(lines: list[str]) -> str:
 
 
 def read_config_text(path: Path) -> str:
-    """Read a UTF-8 file, without a byte order mark and with Unix line endings. Local.
+    """Read a UTF-8 file, without a byte order mark and with Unix line endings.
 
     Raises:
         FileNotFoundError: The file does not exist.
@@ -151,7 +151,7 @@ def read_config_text(path: Path) -> str:
 
 
 def parse_toml(text: str, label: str) -> dict[str, Any]:
-    """Parse TOML text into a dictionary; `label` names the source in error messages. Local.
+    """Parse TOML text into a dictionary; `label` names the source in error messages.
 
     Raises:
         ConfigError: The text is not valid TOML, or exceeds a limit.
@@ -170,7 +170,7 @@ def parse_toml(text: str, label: str) -> dict[str, Any]:
 
 
 def parse_override_value(raw: str, label: str) -> Any:
-    """Parse a `--set` value as a TOML literal, or else return it as a bare string. Local."""
+    """Parse a `--set` value as a TOML literal, or else return it as a bare string."""
     check_toml_key_depth(raw, label)
     try:
         return tomllib.loads(f"value = {raw}")["value"]
@@ -183,7 +183,7 @@ def parse_override_value(raw: str, label: str) -> Any:
 def find_key_line(text: str, key: Sequence[str | int]) -> int:
     """Return the line number of a key in TOML text, or else of its section; 0 if not found.
 
-    Local, pure.
+    Pure.
 
     Args:
         text: Valid TOML.

@@ -9,7 +9,7 @@ from hpctrain.config_base import Table
 
 
 def format_toml_value(value: Any) -> str:
-    """Format a Python value as a TOML literal. Local."""
+    """Format a Python value as a TOML literal."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, str):
@@ -23,18 +23,18 @@ def format_toml_value(value: Any) -> str:
 
 
 def format_toml_key(key: str) -> str:
-    """Format a TOML key: bare where that is legal, else quoted. Local."""
+    """Format a TOML key: bare where that is legal, else quoted."""
     bare = key.replace("-", "").replace("_", "").isalnum() and key.isascii()
     return key if bare else format_toml_value(key)
 
 
 def config_to_toml(run: Table) -> str:
-    """Serialize a validated configuration as TOML text that loads back unchanged. Local."""
+    """Serialize a validated configuration as TOML text that loads back unchanged."""
     return dict_to_toml(run.model_dump(mode="python", exclude_none=True))
 
 
 def dict_to_toml(tree: Mapping[str, Any]) -> str:
-    """Serialize a nested configuration dictionary as TOML text. Local."""
+    """Serialize a nested configuration dictionary as TOML text."""
     top: list[str] = []
     tables: list[str] = []
     for key, value in tree.items():

@@ -32,7 +32,7 @@ _MORE_RANKS = "start two or more ranks per node (--ranks-per-node 2)"
 def job_layout_warnings(
     run: Run, nodes: int, ranks_per_node: int, *, gpus: bool = False
 ) -> list[str]:
-    """Warn of communication settings that are useless or invalid for a planned job size. Local.
+    """Warn of communication settings that are useless or invalid for a planned job size.
 
     The warnings are returned as strings, before the job is submitted.
 
@@ -69,7 +69,7 @@ def job_layout_warnings(
 
 
 def small_batch_warnings(run: Run, ranks: int) -> Iterator[str]:
-    """Yield a warning if ranks would get no samples, or only tiny micro-batches. Local."""
+    """Yield a warning if ranks would get no samples, or only tiny micro-batches."""
     if (batch := run.batch.largest) < ranks:
         yield (
             f"batch.batch_global = {batch} leaves {ranks - batch} of {ranks} ranks without a "
@@ -96,7 +96,7 @@ def ineffective_comm_warnings(
     *,
     on_cpu: bool,
 ) -> list[str]:
-    """Return a warning, with a fix, for each communication setting without effect here. Local.
+    """Return a warning, with a fix, for each communication setting without effect here.
 
     An example is gradient compression between nodes when all ranks share one node.
 

@@ -41,7 +41,7 @@ class _Mark(NamedTuple):
 
 
 def begin_attempt_times(nodes: int, first_step: int) -> AttemptTimes:
-    """Create an attempt's time record, counting all time so far as start-up. Local."""
+    """Create an attempt's time record, counting all time so far as start-up."""
     began_s = _previous_training_end_s or process_start_time_s()
     now_s = time.time()
     return AttemptTimes(

@@ -24,7 +24,7 @@ _POOL_MODULES = ("multiprocessing.pool", "multiprocessing.managers", "concurrent
 
 
 def restore_handlers_in_children(find_handlers: Callable[[], dict[int, Any]]) -> None:
-    """Install in every forked child the handlers that `find_handlers` returns, by signal. Local."""
+    """Install in every forked child the handlers that `find_handlers` returns, by signal."""
     # `prepare` passes the handlers and the signal mask to the after-fork hooks here. The storage is
     # thread-local, because several threads may fork at once.
     fork = threading.local()

@@ -49,7 +49,7 @@ class HighLoss(NamedTuple):
 
 
 class LossSpikeDetector:
-    """Compares each loss of one rank with its earlier ones. Local.
+    """Compares each loss of one rank with its earlier ones.
 
     Attributes:
         largest_rise: The largest amount by which a loss has exceeded the mean, excluding spikes.
@@ -111,7 +111,7 @@ class LossSpikeDetector:
 
 
 class LossSpikeReporter:
-    """Combines the ranks' high losses of a step into one warning, and limits their rate. Local.
+    """Combines the ranks' high losses of a step into one warning, and limits their rate.
 
     After a warning the spikes of `HISTORY_STEPS` steps are only counted, and this pause doubles
     with every further warning.

@@ -54,7 +54,7 @@ class HeapTrimmer:
         self._steps = 0
 
     def trim_if_grown(self) -> None:
-        """Return all free memory if the heap has outgrown its size at the last trim. Local."""
+        """Return all free memory if the heap has outgrown its size at the last trim."""
         end = self._libc.sbrk(0)
         self._steps += 1
         if self._steps <= _SETTLING_STEPS:
@@ -69,7 +69,7 @@ class HeapTrimmer:
 
 
 def may_reuse_memory() -> bool:
-    """Return whether the user has left the allocator's settings to hpctrain. Local.
+    """Return whether the user has left the allocator's settings to hpctrain.
 
     Raises:
         UsageError: HPCTRAIN_REUSE_MEMORY is neither 0 nor 1.
@@ -81,7 +81,7 @@ def may_reuse_memory() -> bool:
 
 
 def start_reusing_memory() -> HeapTrimmer:
-    """Keep the memory that is freed from now on, except in forked children. Local.
+    """Keep the memory that is freed from now on, except in forked children.
 
     Large blocks that exist already, such as those of the data, are still returned when freed.
     The caller uses the returned trimmer between steps.

@@ -24,19 +24,16 @@ class RngState:
         """The GPU whose generator is saved; None for the current one."""
 
     def seed_for_model_init(self) -> None:
-        """Seed all ranks identically, so that they initialize the same parameters. Local."""
+        """Seed all ranks identically, so that they initialize the same parameters."""
         self._seed_all_generators(self._seed)
 
     def seed_per_rank(self, samples: int) -> None:
-        """Seed each rank differently, so that dropout masks are independent. Local."""
+        """Seed each rank differently, so that dropout masks are independent."""
         sequence = np.random.SeedSequence((self._seed, self._rank, samples))
         self._seed_all_generators(int(sequence.generate_state(1)[0]))
 
     def state(self) -> State:
-        """Return the Python, NumPy and torch RNG states as integer tensors, for a checkpoint.
-
-        Local.
-        """
+        """Return the Python, NumPy and torch RNG states as integer tensors, for a checkpoint."""
         tensors = GLOBAL_RNGS.state()
         if torch.cuda.is_initialized():  # reading it would initialize CUDA in a CPU run
             tensors["cuda"] = torch.cuda.get_rng_state(self.gpu or "cuda")
@@ -46,7 +43,7 @@ class RngState:
     def load_state(self, state: State) -> None:
         """Restore the Python, NumPy and torch random number generators from a checkpoint.
 
-        The current seeds are kept if the world size has changed. Local.
+        The current seeds are kept if the world size has changed.
         """
         tensors = {name: placed.tensor for name, placed in state.tensors.items()}
         if "torch" not in tensors:

@@ -39,7 +39,7 @@ class RankSpeed(NamedTuple):
 
 
 class SpeedWindow:
-    """Collects one rank's step times, and returns their medians after every window. Local."""
+    """Collects one rank's step times, and returns their medians after every window."""
 
     def __init__(self) -> None:
         self.n_steps = 0
@@ -65,7 +65,7 @@ class SpeedWindow:
 
 
 class SlowNodeDetector:
-    """Compares the speeds of all ranks, and warns once of each node that has slow ones. Local."""
+    """Compares the speeds of all ranks, and warns once of each node that has slow ones."""
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology

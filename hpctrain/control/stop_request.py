@@ -62,7 +62,7 @@ _QUERY_AHEAD_S = 30.0
 def describe_stop_reason(code: int) -> str:
     """Return a readable name, such as "SIGTERM", for the code of a reason to stop training.
 
-    The text is worded to follow "stopped by". Local.
+    The text is worded to follow "stopped by".
     """
     return _DESCRIPTIONS[code]
 
@@ -72,7 +72,7 @@ def walltime_safety_margin_s(save_s: float, poll_s: float, total_s: float, late:
 
     `save_s` is the longest checkpoint write, `poll_s` the longest time between two checks for a
     stop, `total_s` the job's whole time, and `late` the extra steps until all ranks agree. The
-    module's docstring has the formula. Local.
+    module's docstring has the formula.
     """
     needed = save_s + (2 + late) * poll_s
     reserve = save_s + min(_RESERVE_S, total_s / 10)
@@ -80,7 +80,7 @@ def walltime_safety_margin_s(save_s: float, poll_s: float, total_s: float, late:
 
 
 def process_start_time_s() -> float:
-    """Return when this process started, in seconds since the epoch; now if /proc is absent. Local.
+    """Return when this process started, in seconds since the epoch; now if /proc is absent.
 
     That is before Python and torch were imported, which takes up to a minute on a parallel file
     system.
@@ -106,7 +106,7 @@ _early_signal = NONE
 def catch_early_sigusr1() -> None:
     """Install a handler that remembers a SIGUSR1 (checkpoint and stop) sent during startup.
 
-    A `StopRequestWatcher` that is created later acts on it. Local.
+    A `StopRequestWatcher` that is created later acts on it.
 
     A program calls this first: schedulers send the signal up to a minute early, and importing torch
     and starting MPI take long. Without a handler the signal would kill the process.
@@ -118,7 +118,7 @@ def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> 
     """Make sure that a scheduler's SIGUSR1 (checkpoint and stop) does not kill a starting script.
 
     It is called by `import hpctrain`. Under an MPI launcher or in a batch job, it installs a
-    handler that remembers the signal until training can act on it. Local.
+    handler that remembers the signal until training can act on it.
 
     A handler that the script has installed stays, and one that it installs later replaces this one.
     """
@@ -137,7 +137,7 @@ def catch_sigusr1_during_import(environment: Mapping[str, str] = os.environ) -> 
 def block_sigusr1_until_import() -> None:
     """Block SIGUSR1 before a user's script is exec'ed, so that the signal cannot kill it early.
 
-    The script unblocks it when it imports hpctrain, which installs a handler. Local.
+    The script unblocks it when it imports hpctrain, which installs a handler.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     os.environ[SIGNAL_BLOCKED_ENV] = "1"
@@ -229,7 +229,7 @@ class StopRequestWatcher:
 
         Returns the code of the most urgent reason, or NONE. Call it once per step. `save_s` is the
         longest checkpoint write in seconds, and `late` the number of extra steps until all ranks
-        agree; see the deadline rule in the module's docstring. Local.
+        agree; see the deadline rule in the module's docstring.
         """
         now = self._clock()
         if self._last_poll_s is not None and not profile_marks.distorts_times:
@@ -253,7 +253,7 @@ class StopRequestWatcher:
     def must_checkpoint_now(self, save_s: float) -> bool:
         """Return True if the job's time limit is so near that a checkpoint must start now.
 
-        That is when half of the safety reserve before the limit has been used up. Local.
+        That is when half of the safety reserve before the limit has been used up.
         """
         total_s = max(self.job_end_time_s - self._start_s, 0.0)
         needed_s = save_s + 2 * self._poll_s

@@ -67,7 +67,7 @@ class InMemoryArrayDataset:
 
 
 def normalize_images(inputs: Tensor, mean_C: tuple[float, ...], std_C: tuple[float, ...]) -> Tensor:
-    """Convert uint8 images to float32 as (x - mean) / std; pass other dtypes through. Local."""
+    """Convert uint8 images to float32 as (x - mean) / std; pass other dtypes through."""
     import torch
 
     if inputs.dtype != torch.uint8:
@@ -95,7 +95,7 @@ def _channel_mean_and_scale(
 
 
 def compute_channel_mean_std(images_NC: np.ndarray) -> tuple[list[float], list[float]]:
-    """Return the per-channel mean and standard deviation of uint8 images (N, C, ...). Local.
+    """Return the per-channel mean and standard deviation of uint8 images (N, C, ...).
 
     The sums are of integers in float64, so they are exact, and independent of order, up to 1e11
     pixels. A constant channel gets a standard deviation of 1.

@@ -21,7 +21,7 @@ PAD = 4
 def random_crop_and_flip(
     images_BCHW: np.ndarray, seed: int, epoch: int, samples_B: np.ndarray
 ) -> np.ndarray:
-    """Return contiguous, randomly cropped and horizontally flipped copies of the images. Local.
+    """Return contiguous, randomly cropped and horizontally flipped copies of the images.
 
     Args:
         images_BCHW: more than `PAD` pixels high and wide.
@@ -43,7 +43,7 @@ def random_crop_and_flip(
 def sample_crop_flip_params(
     seed: int, epoch: int, samples_B: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Draw the random crop position and horizontal flip of each image, for augmentation. Local.
+    """Draw the random crop position and horizontal flip of each image, for augmentation.
 
     Returns the top and left offsets (0 to 2·PAD) and a flip flag per image.
     """

@@ -113,7 +113,7 @@ has no character that the training text lacks. In the data folder:
 
 
 def find_dataset_name_by_path(paths: Collection[str]) -> str | None:
-    """Return the name of the example dataset that one of these files belongs to, or None. Local.
+    """Return the name of the example dataset that one of these files belongs to, or None.
 
     The paths are relative to the data folder. Error messages use the name to suggest a download.
     """

@@ -31,7 +31,7 @@ _BLOCK_BYTES = 1 << 18
 
 
 def resolve_download_url(file: DownloadableFile, mirror: str | None) -> str:
-    """Return a dataset file's download URL, at its publisher or on a mirror. Local.
+    """Return a dataset file's download URL, at its publisher or on a mirror.
 
     Raises:
         UsageError: the mirror is no usable URL.
@@ -61,7 +61,7 @@ def _is_valid_mirror_url(text: str) -> bool:
 
 
 def find_verified_download(file: DownloadableFile, folders: Iterable[Path]) -> Path | None:
-    """Return the path of an already downloaded file with the right checksum, or None. Local.
+    """Return the path of an already downloaded file with the right checksum, or None.
 
     Only the first folder that holds a copy is checked. A file that is published uncompressed also
     counts if it has been compressed since.
@@ -88,7 +88,7 @@ def find_verified_download(file: DownloadableFile, folders: Iterable[Path]) -> P
 def download(
     file: DownloadableFile, url: str, folder: Path, advance: Callable[[int], None]
 ) -> Path:
-    """Download a dataset file into the data folder and verify its checksum. Local.
+    """Download a dataset file into the data folder and verify its checksum.
 
     Args:
         file: The expected path, size and checksum.

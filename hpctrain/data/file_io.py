@@ -44,7 +44,7 @@ class DataSearchPath:
 
     @classmethod
     def resolve(cls, root: str, environment: Mapping[str, str] = os.environ) -> DataSearchPath:
-        """Choose the folders in which to look for dataset files. Local.
+        """Choose the folders in which to look for dataset files.
 
         They are the `data.root` setting if it is given, else $HPCTRAIN_DATA (if set) and the
         working directory.
@@ -57,7 +57,7 @@ class DataSearchPath:
         return cls([Path.cwd()], _WORKING_DIRECTORY)
 
     def find_file(self, description: str, names: Sequence[str], *, key: str) -> Path:
-        """Return the first of the candidate paths `names` that exists, or raise. Local.
+        """Return the first of the candidate paths `names` that exists, or raise.
 
         Args:
             description: The file's name in the error message, such as "the training images".
@@ -76,14 +76,14 @@ class DataSearchPath:
         )
 
     def first_existing_path(self, names: Sequence[str]) -> Path | None:
-        """Return the first of the file `names` that exists in a data folder, or None. Local.
+        """Return the first of the file `names` that exists in a data folder, or None.
 
         A pattern exists if it has a match, and it is returned with its wildcards.
         """
         return next(filter(list_matches, self._candidate_paths(names)), None)
 
     def find_base_folder(self, name: str, first_match: str) -> Path:
-        """Return this node's folder of the files that another rank has listed for `name`. Local.
+        """Return this node's folder of the files that another rank has listed for `name`.
 
         It lists no folder, which would be slow on thousands of ranks.
 
@@ -100,7 +100,7 @@ class DataSearchPath:
         )
 
     def format_missing_file_hint(self, names: Sequence[str], key: str) -> str:
-        """Return advice on how to get a missing file, with a download command if known. Local."""
+        """Return advice on how to get a missing file, with a download command if known."""
         elsewhere = (
             "Set data.root or $HPCTRAIN_DATA to the folder that holds the dataset, or name the "
             f"file with data.{key}."
@@ -112,7 +112,7 @@ class DataSearchPath:
         return f"{elsewhere} {action}:\n  {self.download_command(data_set)}"
 
     def download_command(self, data_set: str) -> str:
-        """Return the shell command (`hpctrain data`) that downloads an example dataset. Local.
+        """Return the shell command (`hpctrain data`) that downloads an example dataset.
 
         The command puts it into the folder that is searched first.
         """
@@ -126,17 +126,14 @@ class DataSearchPath:
 
 
 def compressed_name_variants(name: str) -> list[str]:
-    """List the names that a data file may have: as given, uncompressed, .gz, .bz2 and .xz.
-
-    Local.
-    """
+    """List the names that a data file may have: as given, uncompressed, .gz, .bz2 and .xz."""
     stem, ending = os.path.splitext(name)
     plain = stem if ending in COMPRESSED else name
     return list(dict.fromkeys([name, plain, *(plain + other for other in COMPRESSED)]))
 
 
 def is_compressed(path: Path) -> bool:
-    """Return True if a file is compressed, judging by its magic bytes. Local.
+    """Return True if a file is compressed, judging by its magic bytes.
 
     The extension is unreliable: browsers decompress downloads and keep the name.
 
@@ -148,19 +145,19 @@ def is_compressed(path: Path) -> bool:
 
 
 def check_regular_file(path: Path) -> None:
-    """Raise a `DataError` for a device, pipe or socket, where reading may never end. Local."""
+    """Raise a `DataError` for a device, pipe or socket, where reading may never end."""
     if path.exists() and not path.is_file() and not path.is_dir():
         raise DataError(f"{path}: is a device, pipe or socket; it must be a regular file")
 
 
 def open_decompressed(path: Path) -> IO[bytes]:
-    """Open a plain or compressed file for reading, and raise `OSError` if that fails. Local."""
+    """Open a plain or compressed file for reading, and raise `OSError` if that fails."""
     stream: IO[bytes] = COMPRESSED.get(detect_compression(path), open)(path, "rb")
     return stream
 
 
 def detect_compression(path: Path) -> str:
-    """Return the extension of a file's compression, from its magic bytes; "" if none. Local."""
+    """Return the extension of a file's compression, from its magic bytes; "" if none."""
     check_regular_file(path)
     with open(path, "rb") as file:
         start = file.read(6)  # the length of the longest magic bytes, those of xz
@@ -169,7 +166,7 @@ def detect_compression(path: Path) -> str:
 
 
 def read_spread_blocks(path: Path, n_blocks: int) -> bytes:
-    """Read two or more blocks of 16 KiB, evenly spread from a file's start to its end. Local.
+    """Read two or more blocks of 16 KiB, evenly spread from a file's start to its end.
 
     A file that is no larger than the blocks is read whole. Each block begins at a multiple of 8
     bytes, so that the result can be viewed as the numbers that the file holds.
@@ -188,7 +185,7 @@ def read_spread_blocks(path: Path, n_blocks: int) -> bytes:
 
 
 def strip_bom(path: Path, start: bytes) -> bytes:
-    """Remove the UTF-8 byte-order mark, if any, from the first bytes of a text file. Local.
+    """Remove the UTF-8 byte-order mark, if any, from the first bytes of a text file.
 
     Raises:
         DataError: the mark is that of UTF-16 or UTF-32.
@@ -202,7 +199,7 @@ def strip_bom(path: Path, start: bytes) -> bytes:
 
 
 def check_memmap_not_truncated(array: Any) -> None:
-    """Check that the file behind a memory-mapped array has not been truncated. Local.
+    """Check that the file behind a memory-mapped array has not been truncated.
 
     Reading a truncated mapping kills the process with SIGBUS, so this runs before each batch; it
     takes a microsecond. Arrays that are not memory-mapped always pass.
@@ -222,7 +219,7 @@ def check_memmap_not_truncated(array: Any) -> None:
 
 
 def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]]:
-    """Return the size and modification time of each dataset file that exists. Local.
+    """Return the size and modification time of each dataset file that exists.
 
     They are saved in env.json, so that a job can tell at its end whether they were written to.
     """
@@ -241,7 +238,7 @@ def stat_data_files(files: Mapping[str, Path]) -> dict[str, dict[str, str | int]
 
 
 def describe_changed_files(before: Any, now: Mapping[str, dict[str, str | int]]) -> list[str]:
-    """Return a warning for each dataset file that has changed since training last started. Local.
+    """Return a warning for each dataset file that has changed since training last started.
 
     Files are compared by size and modification time. Both arguments are results of
     `stat_data_files`.
@@ -259,7 +256,7 @@ def describe_changed_files(before: Any, now: Mapping[str, dict[str, str | int]])
 
 
 def walk_following_links(folder: Path) -> Iterator[tuple[str, list[str], list[str]]]:
-    """Walk a tree like `os.walk`, following symbolic links except those that form a cycle. Local.
+    """Walk a tree like `os.walk`, following symbolic links except those that form a cycle.
 
     Raises:
         DataError: a folder cannot be read; `os.walk` would take it for an empty one.

@@ -9,17 +9,17 @@ from pathlib import Path
 
 
 def is_pattern(path: Path) -> bool:
-    """Return True if a path has wildcards and is not the name of an existing file. Local."""
+    """Return True if a path has wildcards and is not the name of an existing file."""
     return bool(re.search(r"[*?[]", str(path))) and not os.path.exists(path)
 
 
 def base_folder(path: Path) -> Path:
-    """Return the folder of a file, or the folder above a pattern's first wildcard. Local."""
+    """Return the folder of a file, or the folder above a pattern's first wildcard."""
     return next((folder for folder in path.parents if not is_pattern(folder)), path)
 
 
 def list_matches(path: Path) -> list[str]:
-    """Return the names that a path or pattern matches, relative to its `base_folder`. Local.
+    """Return the names that a path or pattern matches, relative to its `base_folder`.
 
     Numbers are sorted by value, so that `part2` comes before `part10`.
     """

@@ -18,7 +18,7 @@ _ID_NAME = re.compile(r"(^|[\W_])(?i:id|idx|key|no|nr)\.?$|^(?i:id)[\W_]|[a-z]I[
 
 
 def unwrap_subset(dataset: Any) -> Any:
-    """Return the dataset underneath any `Subset` wrappers, as from `random_split`. Local."""
+    """Return the dataset underneath any `Subset` wrappers, as from `random_split`."""
     from torch.utils.data import Subset  # `hpctrain check` must run without torch
 
     while isinstance(dataset, Subset):
@@ -27,7 +27,7 @@ def unwrap_subset(dataset: Any) -> Any:
 
 
 def get_dataset_targets(dataset: Any) -> Any:
-    """Return all targets if the dataset stores them as one array or list, else None. Local."""
+    """Return all targets if the dataset stores them as one array or list, else None."""
     from torch.utils.data import TensorDataset
 
     if isinstance(dataset, TensorDataset) and len(dataset.tensors) == 2:
@@ -36,7 +36,7 @@ def get_dataset_targets(dataset: Any) -> Any:
 
 
 def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndarray | None:
-    """Convert float labels or one-hot rows to integer class indices. Local.
+    """Convert float labels or one-hot rows to integer class indices.
 
     Args:
         targets: (N,), (N, 1), (N, classes), or label maps with more axes.
@@ -60,7 +60,7 @@ def to_class_indices(targets: np.ndarray, ignored: int | None = None) -> np.ndar
 
 
 def min_max_class_label(labels: Any, ignored: int | None) -> tuple[int, int]:
-    """Return the smallest and the largest class label, skipping the ignored index. Local.
+    """Return the smallest and the largest class label, skipping the ignored index.
 
     Labels are read in chunks, because segmentation maps can exceed the memory.
     """
@@ -80,7 +80,7 @@ def min_max_class_label(labels: Any, ignored: int | None) -> tuple[int, int]:
 
 
 def diagnose_regression_targets(values: Any) -> str:
-    """Return a warning if regression targets are constant or look like class labels. Local.
+    """Return a warning if regression targets are constant or look like class labels.
 
     Either suggests that the task is misconfigured. The result is "" if the targets look normal.
 
@@ -106,7 +106,7 @@ def diagnose_regression_targets(values: Any) -> str:
 
 
 def looks_like_id(name: str, values_N: np.ndarray) -> bool:
-    """Return True if a table's column of numbers seems to identify its rows. Local.
+    """Return True if a table's column of numbers seems to identify its rows.
 
     Such a column has whole numbers, and is named like an id or counts the rows in any order.
     """

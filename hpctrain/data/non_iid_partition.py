@@ -33,7 +33,7 @@ def partition_dataset(source: Source, train: Samples, size: int, seed: int) -> S
     Returns each rank's sample indices as `data.partition` prescribes, or None for "iid", where all
     ranks draw from one global shuffle.
 
-    The result is identical on all ranks. Local.
+    The result is identical on all ranks.
 
     Raises:
         ConfigError: A Dirichlet partition is requested, but the samples have no labels.
@@ -48,7 +48,7 @@ def partition_dataset(source: Source, train: Samples, size: int, seed: int) -> S
 
 
 def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -> Shards:
-    """Sort the samples by label and cut them into one contiguous shard per rank. Local.
+    """Sort the samples by label and cut them into one contiguous shard per rank.
 
     Without labels (text, regression) the samples stay in their stored order.
     """
@@ -58,7 +58,7 @@ def partition_by_label(labels_N: np.ndarray | None, n_samples: int, size: int) -
 
 
 def partition_dirichlet(labels_N: np.ndarray | None, size: int, alpha: float, seed: int) -> Shards:
-    """Divide each class among the ranks in Dirichlet(alpha) proportions; return the shards. Local.
+    """Divide each class among the ranks in Dirichlet(alpha) proportions; return the shards.
 
     Raises:
         ConfigError: the samples have no labels.
@@ -82,7 +82,7 @@ def partition_dirichlet(labels_N: np.ndarray | None, size: int, alpha: float, se
 def train_test_split(
     labels_N: np.ndarray | None, n_samples: int, fraction: float, instead: str = ""
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return (train, validation) indices of a stratified random split. Local.
+    """Return (train, validation) indices of a stratified random split.
 
     The split is the same for every seed, so that runs are comparable.
 

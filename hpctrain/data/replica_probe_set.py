@@ -70,7 +70,7 @@ def hold_out_scoring_samples(samples: Samples, count: int, seed: int) -> tuple[S
 
     Returns (remaining training samples, withheld samples).
 
-    The split is identical on all ranks. Local.
+    The split is identical on all ranks.
 
     Raises:
         ConfigError: No sample would remain for training.

@@ -26,7 +26,7 @@ class _RequiredFile(NamedTuple):
 
 
 def find_required_files(source: config.Source) -> dict[str, Path]:
-    """Return the path of each data file or folder, by the config key that names it. Local.
+    """Return the path of each data file or folder, by the config key that names it.
 
     Raises:
         DataError: one is missing.
@@ -55,7 +55,7 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
 
 
 def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
-    """Return a message on the missing data files and how to get them, or None. Local."""
+    """Return a message on the missing data files and how to get them, or None."""
     root = DataSearchPath.resolve(source.root, environment)
     required = _list_required_files(source).items()
     missing = {key: file for key, file in required if not root.first_existing_path(file.paths)}
@@ -69,7 +69,7 @@ def describe_missing_data(source: config.Source, environment: Mapping[str, str])
 
 
 def example_dataset_name(source: config.Source) -> str | None:
-    """Return the name of the example dataset that a dataset config uses, or None. Local.
+    """Return the name of the example dataset that a dataset config uses, or None.
 
     It is the name to pass to the download command, `hpctrain data`.
     """

@@ -28,7 +28,7 @@ class RngPurpose(IntEnum):
 
 
 def make_seeded_generator(purpose: RngPurpose, *key: int) -> np.random.Generator:
-    """Return a reproducible NumPy PCG64 generator for one purpose, such as shuffling. Local.
+    """Return a reproducible NumPy PCG64 generator for one purpose, such as shuffling.
 
     It is seeded by (purpose, *key), where the keys are integers such as the seed and the epoch.
 
@@ -41,7 +41,7 @@ def make_seeded_generator(purpose: RngPurpose, *key: int) -> np.random.Generator
 def per_sample_seeds(
     purpose: RngPurpose, seed: int, epoch: int, samples_B: np.ndarray
 ) -> np.ndarray:
-    """Return a uint64 random seed for each sample, for example for its augmentation. Local.
+    """Return a uint64 random seed for each sample, for example for its augmentation.
 
     It depends on the purpose, the seed, the epoch and the sample's index, but not on the batch.
 

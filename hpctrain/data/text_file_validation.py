@@ -16,7 +16,7 @@ PREVIEW_ROWS = 1000
 
 
 def check_csv_and_libsvm_files(source: Source) -> str:
-    """Validate the start of CSV and LIBSVM files, and parse a small table in full. Local.
+    """Validate the start of CSV and LIBSVM files, and parse a small table in full.
 
     Returns:
         What has not been checked, as a phrase; "" if everything has.

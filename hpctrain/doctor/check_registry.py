@@ -12,7 +12,7 @@ from hpctrain.transport.topology import Topology, format_ranks
 
 
 def run_system_info_checks(ranks: Sequence[Facts], topology: Topology) -> list[Finding]:
-    """Check the software, CPUs, GPUs and containers of all ranks for problems. Local.
+    """Check the software, CPUs, GPUs and containers of all ranks for problems.
 
     The checks use the system information that was already collected, and their results are returned
     in the order in which they are printed.

@@ -67,7 +67,7 @@ def collect_rank_system_info(
 ) -> Facts:
     """Collect this rank's software versions, hardware and resource limits for diagnostics.
 
-    MPI is not initialized. Local.
+    MPI is not initialized.
 
     Args:
         launch: Rank and world size according to the launcher.
@@ -125,7 +125,7 @@ def collect_rank_system_info(
 
 
 def add_gpu_info(facts: Facts, environment: Mapping[str, str]) -> Facts:
-    """Return a copy of a rank's system information, with its GPUs. Local."""
+    """Return a copy of a rank's system information, with its GPUs."""
     try:
         return facts.model_copy(update={"gpus": _collect_gpu_info(environment)})
     except Exception as error:  # the report continues without this fact
@@ -134,7 +134,7 @@ def add_gpu_info(facts: Facts, environment: Mapping[str, str]) -> Facts:
 
 
 def add_mpi_library_info(facts: Facts, rank: int, size: int, mpi_info: Mapping[str, str]) -> Facts:
-    """Return a copy of a rank's system information, with details of the running MPI. Local.
+    """Return a copy of a rank's system information, with details of the running MPI.
 
     Args:
         facts: The facts collected before MPI was initialized.

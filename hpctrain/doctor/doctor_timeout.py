@@ -42,12 +42,12 @@ class AbortOnTimeoutTimer:
         self._timer.start()
 
     def cancel(self) -> None:
-        """Cancel the timer that would abort the job, once the diagnostics are done. Local."""
+        """Cancel the timer that would abort the job, once the diagnostics are done."""
         self._timer.cancel()
 
     @contextmanager
     def limit_mpi_init_time(self) -> Iterator[None]:
-        """Return a context manager that ends the process if MPI_Init hangs inside it. Local.
+        """Return a context manager that ends the process if MPI_Init hangs inside it.
 
         No Python thread runs during MPI_Init, not even the timer. So a process that hangs there is
         ended by faulthandler, with exit code 1 and a stack trace.

@@ -17,7 +17,7 @@ MEMORY_FILESYSTEMS = frozenset(("tmpfs", "ramfs", "devtmpfs"))
 
 
 def find_filesystem_type(folder: Path, mounts: str) -> str | None:
-    """Look up the type of a directory's file system in the mount table; None if absent. Local.
+    """Look up the type of a directory's file system in the mount table; None if absent.
 
     Args:
         folder: An absolute path without symbolic links.
@@ -40,7 +40,7 @@ def find_filesystem_type(folder: Path, mounts: str) -> str | None:
 
 
 def get_filesystem_info(folder: Path) -> FilesystemInfo:
-    """Return the type, size and free space of a directory's file system. Local.
+    """Return the type, size and free space of a directory's file system.
 
     Raises:
         OSError: the folder does not exist.

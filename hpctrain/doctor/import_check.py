@@ -27,7 +27,7 @@ _MAX_ERROR_CHARS = 300
 
 
 def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
-    """Test in a child process whether libraries can be imported without a crash or hang. Local.
+    """Test in a child process whether libraries can be imported without a crash or hang.
 
     `stages` names them: "torch", "trainer", "horovod", "mpi" or "numba".
 
@@ -57,7 +57,7 @@ def try_imports_in_subprocess(stages: Sequence[str]) -> ImportTestResult:
 def parse_import_test_output(
     stages: Sequence[str], output: str, code: int | None, errors: str
 ) -> ImportTestResult:
-    """Parse the output of the child process that test-imports libraries such as torch. Local.
+    """Parse the output of the child process that test-imports libraries such as torch.
 
     It prints one JSON line per library, so the first library without a line crashed or hung.
 

@@ -15,7 +15,7 @@ _MIN_TIME_LEFT_S = 600.0
 
 
 def detect_job_allocation(environment: Mapping[str, str]) -> JobAllocation | None:
-    """Return the current SLURM or PBS job and its remaining time, or None outside a job. Local.
+    """Return the current SLURM or PBS job and its remaining time, or None outside a job.
 
     Only rank 0 calls it.
     """

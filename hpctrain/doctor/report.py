@@ -39,7 +39,7 @@ class DiagnosticsReport:
         return EXIT_BACKEND if max_severity(self.findings) == "fault" else EXIT_COMPLETE
 
     def to_json(self) -> str:
-        """Serialize the check results and every rank's system information as JSON. Local."""
+        """Serialize the check results and every rank's system information as JSON."""
         content = {
             "format": _FORMAT_VERSION,
             "hpctrain": hpctrain.__version__,
@@ -53,7 +53,7 @@ class DiagnosticsReport:
         return json.dumps(content, indent=1)
 
     def print_table(self, console: Console) -> None:
-        """Print the results of the diagnostic checks as a table, with a summary line. Local.
+        """Print the results of the diagnostic checks as a table, with a summary line.
 
         Lines are wrapped to the console's width.
         """
@@ -86,7 +86,7 @@ class DiagnosticsReport:
 
 
 def print_check_results(findings: Sequence[Finding], console: Console) -> None:
-    """Print the result of each diagnostic check, with its suggested fix below it. Local.
+    """Print the result of each diagnostic check, with its suggested fix below it.
 
     Lines are wrapped to the console's width.
     """

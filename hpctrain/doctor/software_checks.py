@@ -17,7 +17,7 @@ _BUILD_HOROVOD = "run `hpctrain horovod`; without it MPI or NCCL sums the gradie
 
 
 def detect_mpi_family(library: str) -> str | None:
-    """Return whether an MPI library is Open MPI ("openmpi") or MPICH-based ("mpich"). Local.
+    """Return whether an MPI library is Open MPI ("openmpi") or MPICH-based ("mpich").
 
     `library` is its version string or file name. Returns None if it is not recognized.
     """
@@ -28,7 +28,7 @@ def detect_mpi_family(library: str) -> str | None:
 
 
 def format_mpi_version(library: str) -> str:
-    """Extract the name and version from an MPI library's version string. Local."""
+    """Extract the name and version from an MPI library's version string."""
     line = library.splitlines()[0] if library else "unknown MPI"
     return " ".join(line.partition(",")[0].replace("Version:", "").split())
 
@@ -192,7 +192,7 @@ def _format_import_errors(ranks: Sequence[Facts], library: str) -> list[str]:
 
 
 def _format_mismatch(name: str, by_rank: Mapping[int, str | None], ranks: Sequence[Facts]) -> str:
-    """Describe how a version or CPU model differs between ranks, rarest value first. Local.
+    """Describe how a version or CPU model differs between ranks, rarest value first.
 
     Example: "torch: rank 3 on nodeX has 2.5; ranks 0-2 have 2.6".
     """

@@ -12,7 +12,7 @@ INVITATION = (
 
 
 def format_markdown_table_row(machine: str, gpus: str, launcher: str, ranks: str) -> str:
-    """Return a Markdown table row that describes a tested platform, with today's date. Local.
+    """Return a Markdown table row that describes a tested platform, with today's date.
 
     Args:
         machine: The machine's name if it has a public one, or else its CPU model.

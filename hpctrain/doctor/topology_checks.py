@@ -55,7 +55,7 @@ def build_topology_tree(
 ) -> Tree:
     """Build a printable tree of the job's switches, nodes, NUMA domains, ranks and groups.
 
-    NUMA domains appear only on nodes whose ranks are bound to several. Local.
+    NUMA domains appear only on nodes whose ranks are bound to several.
 
     Args:
         hierarchy: The hardware hierarchy of the ranks.
@@ -82,7 +82,7 @@ def build_topology_tree(
 
 
 def explain_missing_topology(topology: Topology, switches: NetworkSwitchPaths) -> list[str]:
-    """Return notes to print below the tree of switches, nodes and ranks. Local.
+    """Return notes to print below the tree of switches, nodes and ranks.
 
     They explain what is missing from it: the switches are unknown, or only one process was started.
     """
@@ -123,7 +123,7 @@ def _add_nodes_to_tree(
 
 
 def _ranks_by_numa_domain(node: int, hierarchy: HardwareHierarchy) -> dict[int, list[int]]:
-    """Return a node's ranks per NUMA domain; {} if some are unbound or all share one. Local."""
+    """Return a node's ranks per NUMA domain; {} if some are unbound or all share one."""
     by_domain: dict[int, list[int]] = {}
     for rank in hierarchy.topology.ranks_on_node(node):
         domain = hierarchy.domains[rank]
@@ -134,7 +134,7 @@ def _ranks_by_numa_domain(node: int, hierarchy: HardwareHierarchy) -> dict[int, 
 
 
 def _format_rank_groups(ranks: Sequence[int], groups: Sequence[int]) -> str:
-    """Describe which group each of these ranks belongs to, as a label for display. Local.
+    """Describe which group each of these ranks belongs to, as a label for display.
 
     Examples: "group 0", or "0-1 in group 0; 2 in group 1".
     """

@@ -117,6 +117,6 @@ class BucketSizing:
 
 
 def without_bucket_sizing(state: State) -> State:
-    """Return an exchange's checkpoint state without the counters of `BucketSizing`. Local."""
+    """Return an exchange's checkpoint state without the counters of `BucketSizing`."""
     counters = {k: v for k, v in state.counters.items() if k not in _KEYS}
     return State(state.tensors, counters)

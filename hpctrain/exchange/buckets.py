@@ -32,7 +32,7 @@ class GradientBucket:
 def make_buckets(
     names: Sequence[str], sizes: Sequence[int], itemsize: int, bucket_bytes: int
 ) -> list[GradientBucket]:
-    """Split the flat gradient into buckets of at most `bucket_bytes`. Local.
+    """Split the flat gradient into buckets of at most `bucket_bytes`.
 
     Parameters are never split; one that is larger than a bucket gets a bucket of its own.
 
@@ -64,7 +64,7 @@ def make_buckets(
 def split_large_buckets(
     buckets: Sequence[GradientBucket], itemsize: int, bucket_bytes: int
 ) -> list[GradientBucket]:
-    """Split every gradient bucket that exceeds `bucket_bytes` into equal parts. Local.
+    """Split every gradient bucket that exceeds `bucket_bytes` into equal parts.
 
     The parts of one parameter start together, but each is all-reduced separately.
 
@@ -93,7 +93,7 @@ def make_topk_buckets(
     itemsize: int,
     bucket_bytes: int,
 ) -> list[GradientBucket]:
-    """Split the flat gradient into buckets for top-k sparsification. Local.
+    """Split the flat gradient into buckets for top-k sparsification.
 
     Large parameters are bucketed by size. All small ones, which are all-reduced without
     compression, share one last bucket.

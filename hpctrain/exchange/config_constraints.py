@@ -7,7 +7,7 @@ WARMUP_STAGE_RATIO = 0.25
 
 
 def check_dtype_is_float32(kind: str, dtype: str) -> None:
-    """Check that the configured dtype is float32, as gradient compression requires. Local.
+    """Check that the configured dtype is float32, as gradient compression requires.
 
     `kind` names the method in the error message.
 

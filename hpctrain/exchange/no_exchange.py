@@ -7,7 +7,7 @@ from hpctrain.params.flat import FlatModel, all_finite
 
 
 class NoCommunicationExchange(Exchange):
-    """A stand-in for the gradient all-reduce that only checks this rank's gradient. Local.
+    """A stand-in for the gradient all-reduce that only checks this rank's gradient.
 
     It communicates nothing, and reports whether the gradient contains inf or NaN.
     """

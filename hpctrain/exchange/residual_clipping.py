@@ -37,7 +37,7 @@ _ENABLED_KEY = "scales_residual"
 
 
 class ResidualClipping:
-    """Shrinks the error-feedback residual after an unusually large gradient was clipped. Local.
+    """Shrinks the error-feedback residual after an unusually large gradient was clipped.
 
     Otherwise the unsent, unclipped part of that gradient would swamp many later steps.
 
@@ -135,7 +135,7 @@ class ResidualClipping:
 
 
 class CustomLoopResidualClipping(ResidualClipping):
-    """Shrinks the error-feedback residual when a user's own loop clips an outlier gradient. Local.
+    """Shrinks the error-feedback residual when a user's own loop clips an outlier gradient.
 
     The clipping factor is inferred from the gradient norms after backward and before the update.
     """
@@ -178,7 +178,7 @@ def _state_has_residual(state: State) -> bool:
 
 
 def _sampled_gradient_norm(gradient_P: Tensor) -> Tensor:
-    """Return the float64 norm of an evenly spaced gradient sample, on its device. Local.
+    """Return the float64 norm of an evenly spaced gradient sample, on its device.
 
     Clipping by norm scales all elements alike, so a sample shows the factor at almost no cost.
     """

@@ -194,7 +194,7 @@ exit "$rc"
 
 
 def split_bash(text: str) -> list[str]:
-    """Split a block of bash text into its lines. Local, pure."""
+    """Split a block of bash text into its lines. Pure."""
     return text.strip().splitlines()
 
 
@@ -205,7 +205,7 @@ def render_run_attempt(
     watch_output: bool = False,
     after_launch: Sequence[str] = (),
 ) -> list[str]:
-    """Define `run_attempt`, which starts the ranks and waits for their launcher. Local, pure."""
+    """Define `run_attempt`, which starts the ranks and waits for their launcher. Pure."""
     names = ["kill_hung_launcher", *watchdogs]
     if watch_output:
         names.append("end_silent_program")
@@ -216,7 +216,7 @@ def render_run_attempt(
 
 
 def render_decide(job: BatchJob, *, launcher_keeps_code: bool) -> list[str]:
-    """Define `decide`, which asks hpctrain, and falls back on a plain requeue. Local, pure."""
+    """Define `decide`, which asks hpctrain, and falls back on a plain requeue. Pure."""
     final_codes = [errors.EXIT_COMPLETE, errors.EXIT_USAGE, *PERMANENT_EXIT_CODES]
     if not job.retry_errors:
         final_codes.append(errors.EXIT_INTERNAL)
@@ -241,12 +241,12 @@ def render_probe(job: BatchJob, before_probe: Sequence[str]) -> list[str]:
 
 
 def render_single_attempt() -> list[str]:
-    """Return the end of a script that never retries. Local, pure."""
+    """Return the end of a script that never retries. Pure."""
     return [*split_bash(_BEGIN), *split_bash(_SINGLE_ATTEMPT)]
 
 
 def render_loop() -> list[str]:
-    """Return the end of a script: its attempts in this allocation, and the requeue. Local, pure."""
+    """Return the end of a script: its attempts in this allocation, and the requeue. Pure."""
     return [*split_bash(_BEGIN), *split_bash(_LOOP)]
 
 

@@ -36,8 +36,6 @@ def apptainer_exec_argv(
 ) -> list[str]:
     """Return the `apptainer exec` command line up to the image; the caller appends a command.
 
-    Local.
-
     Args:
         image: Path of the image.
         program: "apptainer" or "singularity", or a path of one.
@@ -73,7 +71,7 @@ def apptainer_build_argv(
     binds: Sequence[str] = (),
     flags: Sequence[str] = (),
 ) -> list[str]:
-    """Return the `apptainer build` command line, to be run in the build's folder. Local, pure.
+    """Return the `apptainer build` command line, to be run in the build's folder. Pure.
 
     Args:
         definition: Path of the definition file.
@@ -124,10 +122,7 @@ def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
 
 
 def detect_apptainer_gpu_flag(devices: Path = Path("/dev")) -> str | None:
-    """Return Apptainer's flag for this machine's GPUs (--nv or --rocm), or None without GPUs.
-
-    Local.
-    """
+    """Return Apptainer's flag for this machine's GPUs (--nv or --rocm), or None without GPUs."""
     if (devices / "nvidiactl").exists():
         return "--nv"
     if (devices / "kfd").exists():
@@ -137,8 +132,6 @@ def detect_apptainer_gpu_flag(devices: Path = Path("/dev")) -> str | None:
 
 def find_container_runtime(preferred: str | None = None, *, required: bool = True) -> str:
     """Return the container runtime to use: `preferred`, else apptainer or singularity on PATH.
-
-    Local.
 
     Args:
         preferred: The name or path that the user gave.
@@ -164,7 +157,7 @@ def supports_shared_namespace(program: str) -> bool:
     That flag lets a node's ranks share one user namespace, so that shared memory between them
     works.
 
-    Local; runs `PROGRAM --version`.
+    It runs `PROGRAM --version`.
 
     Raises:
         BackendError: The runtime cannot be started, or hangs.
@@ -174,7 +167,7 @@ def supports_shared_namespace(program: str) -> bool:
 
 
 def check_builder_version(program: str) -> None:
-    """Refuse a runtime that is too old for the definition files. Local; runs `PROGRAM --version`.
+    """Refuse a runtime that is too old for the definition files. It runs `PROGRAM --version`.
 
     Raises:
         BackendError: The runtime is too old, cannot be started, or hangs.
@@ -201,7 +194,7 @@ def _read_runtime_version(program: str) -> tuple[str, tuple[int, int]]:
 def container_cache_dir_env(
     program: str, environ: Mapping[str, str] | None = None
 ) -> dict[str, str]:
-    """Return environment variables that move the container runtime's cache out of $HOME. Local.
+    """Return environment variables that move the container runtime's cache out of $HOME.
 
     The result is empty if the user has set the cache folder already. Otherwise the folder is
     created with owner-only permissions, so that no other user can plant images in it.

@@ -32,7 +32,7 @@ _SYSTEM_FOLDER = re.compile(
 def find_binds(
     arguments: Sequence[str], environ: Mapping[str, str], work_dir: Path
 ) -> tuple[list[str], list[str]]:
-    """Find the host folders that must be bind-mounted for a command in a container. Local.
+    """Find the host folders that must be bind-mounted for a command in a container.
 
     These are the working directory, $TMPDIR, the folders of downloads, and those of all paths in
     the arguments and in the TOML files that they name. For a symbolic link, both the link and its

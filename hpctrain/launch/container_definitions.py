@@ -34,7 +34,6 @@ def find_container_build_context(checkout: Path | None = None) -> ContainerBuild
     """Locate the Apptainer definition files and the package to build a container image from.
 
     They are taken from the source tree `checkout` if given, else from the running installation.
-    Local.
 
     Raises:
         UsageError: the folder is not a checkout, or the installation is incomplete.

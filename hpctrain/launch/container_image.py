@@ -46,7 +46,7 @@ _COMPATIBLE_LAUNCHERS: dict[str, str] = {
 def apptainer_inspect_argv(image: Path, program: str = "apptainer") -> list[str]:
     """Return the `apptainer inspect` command line that prints an image's labels as JSON.
 
-    Local, pure.
+    Pure.
     """
     return [program, "inspect", "--labels", "--json", str(image)]
 
@@ -54,7 +54,7 @@ def apptainer_inspect_argv(image: Path, program: str = "apptainer") -> list[str]
 def format_image_labels(image_labels: dict[str, str]) -> str:
     """Format an image's labels (MPI, torch, Horovod and CUDA versions) as a short table.
 
-    Local, pure.
+    Pure.
     """
     rows = [(title, image_labels.get(name, "(no label)")) for title, name in _SUMMARY_LABELS]
     family = image_labels.get(LABEL_MPI, "")
@@ -65,7 +65,7 @@ def format_image_labels(image_labels: dict[str, str]) -> str:
 def run_command(
     command: Sequence[str], remedy: str, env: Mapping[str, str] | None = None
 ) -> subprocess.CompletedProcess[str]:
-    """Run an external program with a timeout and capture its output, whatever its exit code. Local.
+    """Run an external program with a timeout and capture its output, whatever its exit code.
 
     Args:
         command: The program and its arguments.
@@ -92,7 +92,7 @@ def run_command(
 
 
 def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]:
-    """Read the labels of a container image. Local; runs `apptainer inspect`.
+    """Read the labels of a container image. It runs `apptainer inspect`.
 
     Args:
         image: A SIF file or a sandbox folder.
@@ -120,7 +120,7 @@ def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]
 def check_image_mpi_matches(
     image: Path, family: MpiFamily, program: str = "apptainer"
 ) -> str | None:
-    """Check that a container image and the host's launcher both use Open MPI, or both MPICH. Local.
+    """Check that a container image and the host's launcher both use Open MPI, or both MPICH.
 
     Measured on a mismatch: MPICH's mpiexec with an Open MPI image starts N jobs of one rank and
     reports success; Open MPI's mpirun with an MPICH image aborts in MPI_Init.

@@ -66,7 +66,7 @@ def render_container_launch(
     """Return the lines of a batch job script that make each rank run in an Apptainer container.
 
     They set the bash array `container`, which goes before a rank's command, and the array
-    `hpctrain`, with which the script itself runs the image's hpctrain. Local.
+    `hpctrain`, with which the script itself runs the image's hpctrain.
 
     Args:
         job: The job, which has a container.

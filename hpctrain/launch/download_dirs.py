@@ -19,12 +19,12 @@ DOWNLOAD_DIR_VARS = (
 
 
 def configured_download_dirs(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment variables that name a folder of downloads. Local, pure."""
+    """Return the environment variables that name a folder of downloads. Pure."""
     return {name: environ[name] for name in DOWNLOAD_DIR_VARS if environ.get(name)}
 
 
 def existing_download_dirs(environ: Mapping[str, str]) -> list[str]:
-    """Return the folders of downloads that exist on this node. Local.
+    """Return the folders of downloads that exist on this node.
 
     The default folders are included, since they are often links to a larger file system.
     """

@@ -42,7 +42,7 @@ class FrozenCodeError(DataError):
 
 
 def freeze_code(folder: Path, program: Sequence[str] = ()) -> Path:
-    """Archive the .py files below the working directory and the script's folder. Local.
+    """Archive the .py files below the working directory and the script's folder.
 
     Every call writes a new archive, and so leads to a new job script. That is how `select_code`
     tells a second `hpctrain submit` from a second `sbatch`.
@@ -70,13 +70,13 @@ def freeze_code(folder: Path, program: Sequence[str] = ()) -> Path:
 
 
 def record_submission(submitted: Path, job_id: str) -> None:
-    """Record which job `submit` created, since it may be canceled before it starts. Local."""
+    """Record which job `submit` created, since it may be canceled before it starts."""
     with suppress(WriteError):  # the job is queued, and runs without this record too
         _write_jobs(submitted.with_suffix(".json"), {parse_job_number(job_id): submitted.name})
 
 
 def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
-    """Return the absolute path of the archive that this batch job runs. Local.
+    """Return the absolute path of the archive that this batch job runs.
 
     If a person has submitted the job script again, the present code is frozen first. Call it once
     per batch job, in the folder of the submission.
@@ -109,7 +109,7 @@ def select_code(submitted: Path, chain: Path, attempt: int) -> Path:
 
 
 def use_frozen_code(*, in_this_process: bool) -> None:
-    """Make the Python programs that this process starts run the job's frozen code, if any. Local.
+    """Make the Python programs that this process starts run the job's frozen code, if any.
 
     Args:
         in_this_process: Also use it for this process's own imports.

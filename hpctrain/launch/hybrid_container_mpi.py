@@ -24,7 +24,7 @@ _VERSION_SIGNATURES: dict[MpiFamily, str] = {
 def detect_mpi_family(launcher: str) -> MpiFamily | None:
     """Detect from its --version output whether an MPI launcher belongs to Open MPI or to MPICH.
 
-    Returns None if that is unknown, as for srun. Local.
+    Returns None if that is unknown, as for srun.
 
     Raises:
         BackendError: The launcher cannot be started, or hangs.
@@ -37,14 +37,14 @@ def detect_mpi_family(launcher: str) -> MpiFamily | None:
 
 
 def parse_mpi_family(text: str) -> MpiFamily | None:
-    """Return the family in a launcher's or a library's version text, or None. Local, pure."""
+    """Return the family in a launcher's or a library's version text, or None. Pure."""
     version_text = text.lower()
     signatures = _VERSION_SIGNATURES.items()
     return next((family for family, regex in signatures if re.search(regex, version_text)), None)
 
 
 def find_host_launcher(ranks: int, mpi: MpiFamily) -> tuple[list[str], MpiFamily | None]:
-    """Find the host's MPI launcher: mpirun or mpiexec if one is on PATH, else srun. Local.
+    """Find the host's MPI launcher: mpirun or mpiexec if one is on PATH, else srun.
 
     Args:
         ranks: Number of ranks to start.

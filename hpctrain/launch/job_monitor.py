@@ -26,7 +26,7 @@ _MAX_SCANNED_ROWS = 2_000
 def render_live_status_screen(run: Path, *, width: int = 60) -> tuple[str, bool]:
     """Render a training run's status, loss curve and queue state as text, for `hpctrain watch`.
 
-    It also returns whether the run or its batch job is still active. Local.
+    It also returns whether the run or its batch job is still active.
 
     Args:
         run: The run folder, which is only read.
@@ -62,7 +62,7 @@ def render_live_status_screen(run: Path, *, width: int = 60) -> tuple[str, bool]
 def describe_run_or_pending_job(run: Path, describe: Callable[[], str]) -> str:
     """Return a text about a training run, or its batch job's queue state if it has not started.
 
-    `describe` produces the text for a run that exists. Local.
+    `describe` produces the text for a run that exists.
 
     Raises:
         UsageError: `describe` finds no run, and no job for it is pending.
@@ -82,7 +82,7 @@ def _format_pending_job(run: Path, queue_state: str) -> str:
 
 
 def stop_run(run: Path, *, force: bool = False) -> str:
-    """Request a checkpoint and stop of a run, cancel its pending jobs, and return a message. Local.
+    """Request a checkpoint and stop of a run, cancel its pending jobs, and return a message.
 
     With `force`, the run ends at once, without the checkpoint.
 
@@ -126,7 +126,7 @@ def stop_run(run: Path, *, force: bool = False) -> str:
 def format_sparkline(values: Sequence[float], width: int) -> str:
     """Draw values as a sparkline of at most `width` bucket means; "" for fewer than two.
 
-    Local, pure.
+    Pure.
     """
     if len(values) < 2:
         return ""
@@ -140,8 +140,6 @@ def format_sparkline(values: Sequence[float], width: int) -> str:
 
 def find_job_name(run: Path) -> str:
     """Return the job name that `hpctrain submit` used for a run, or "" if it did not submit it.
-
-    Local.
 
     The name comes from the job folder NAME.job, which is next to the run folder or in ./runs. The
     run folder's name may have a suffix, such as a seed.

@@ -39,7 +39,7 @@ _EXTERNAL_PMI = re.compile(r"--with-pmix(?!=(no|embedded)\b)|--with-pmi(lib)?=sl
 
 
 def query_mpi_library(env: Mapping[str, str], python: str = sys.executable) -> str:
-    """Return the version text of the MPI that mpi4py loads in `env`, or "" if none. Local."""
+    """Return the version text of the MPI that mpi4py loads in `env`, or "" if none."""
     env = {**env, "MPI4PY_RC_INITIALIZE": "0"}  # the user's value would override mpi4py.rc
     try:
         # Unbuffered, the text arrives even if the library crashes while Python exits.
@@ -49,7 +49,7 @@ def query_mpi_library(env: Mapping[str, str], python: str = sys.executable) -> s
 
 
 def fit_job_to_mpi(site: Site, job: BatchJob, *, keep_launcher: bool) -> tuple[Site, BatchJob]:
-    """Return the profile for the MPI of the job's Python or image, and the job. Local.
+    """Return the profile for the MPI of the job's Python or image, and the job.
 
     Args:
         site: A profile that leaves the MPI open.

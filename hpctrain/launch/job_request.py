@@ -50,7 +50,7 @@ _CORE_OR_GPU_DIRECTIVE = re.compile(
 def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     """Build a batch job's specification from the `hpctrain submit` options and cluster defaults.
 
-    The defaults come from the cluster's settings file (site profile), which is returned too. Local.
+    The defaults come from the cluster's settings file (site profile), which is returned too.
 
     Every configuration of the job is loaded and validated. The paths of the script, the code and
     the configuration are those of a first submission; `store_job` replaces them with the final

@@ -71,8 +71,6 @@ class SchedulerBashSnippets:
 def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippets) -> str:
     """Build a complete batch job script from common sections and SLURM- or PBS-specific lines.
 
-    Local.
-
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but never restarts.
         TypeError: The snippets are those of a release before 0.5.0.

@@ -207,7 +207,7 @@ class BatchJob(JobResourceOptions):
 def shell_quote(text: str) -> str:
     """Quote text as a single bash word on one line, escaping any control characters.
 
-    Local, pure.
+    Pure.
     """
     if text.isprintable():
         return shlex.quote(text)
@@ -220,12 +220,12 @@ def shell_quote(text: str) -> str:
 
 
 def disambiguate_path_arg(text: str) -> str:
-    """Prefix a path with ./ if it could be mistaken for a flag or for mpirun's ":". Local, pure."""
+    """Prefix a path with ./ if it could be mistaken for a flag or for mpirun's ":". Pure."""
     return f"./{text}" if text[:1] in ("-", ":") else text
 
 
 def parse_time_limit(text: str) -> int:
-    """Parse a time limit in SLURM or PBS notation, or with a unit (4h), into seconds. Local.
+    """Parse a time limit in SLURM or PBS notation, or with a unit (4h), into seconds.
 
     Raises:
         UsageError: The text is no time limit, or is a bare number, whose unit would be ambiguous.
@@ -246,7 +246,7 @@ def parse_time_limit(text: str) -> int:
 
 
 def parse_stall(text: str) -> int:
-    """Parse --stall into seconds, which are 0 for "off". Local, pure.
+    """Parse --stall into seconds, which are 0 for "off". Pure.
 
     Raises:
         UsageError: The text is neither a duration nor "off".
@@ -258,7 +258,7 @@ def parse_stall(text: str) -> int:
 
 
 def parse_seeds(text: str) -> tuple[int, ...]:
-    """Parse a list of seeds and seed ranges, such as `1,2,5-7`, into integers. Local.
+    """Parse a list of seeds and seed ranges, such as `1,2,5-7`, into integers.
 
     Raises:
         UsageError: The list is malformed, or has too many or too large seeds.
@@ -284,7 +284,7 @@ def parse_seeds(text: str) -> tuple[int, ...]:
 
 
 def parse_env_assignments(texts: Sequence[str]) -> dict[str, str]:
-    """Parse the NAME=VALUE arguments of --env into a dictionary. Local.
+    """Parse the NAME=VALUE arguments of --env into a dictionary.
 
     Raises:
         UsageError: An argument has no "=".
@@ -296,7 +296,7 @@ def parse_env_assignments(texts: Sequence[str]) -> dict[str, str]:
 
 
 def split_command_line(option: str, text: str) -> list[str]:
-    """Split an option's value into command-line arguments as a shell does. Local.
+    """Split an option's value into command-line arguments as a shell does.
 
     Raises:
         UsageError: a quotation mark is missing.
@@ -308,7 +308,7 @@ def split_command_line(option: str, text: str) -> list[str]:
 
 
 def find_hpctrain_executable() -> HpctrainExecutable:
-    """Locate this Python's hpctrain: its console script, else `python -m hpctrain`. Local."""
+    """Locate this Python's hpctrain: its console script, else `python -m hpctrain`."""
     folder = str(Path(sys.executable).parent)
     if shutil.which("hpctrain", path=folder):
         return HpctrainExecutable(path=folder)
@@ -318,8 +318,6 @@ def find_hpctrain_executable() -> HpctrainExecutable:
 
 def parse_gpu_type_and_count(text: str) -> tuple[str, int]:
     """Parse --gpus-per-node into a GPU type and a count: a100:4 is ("a100", 4), 4 is ("", 4).
-
-    Local.
 
     Raises:
         UsageError: The text has neither form.
@@ -333,7 +331,7 @@ def parse_gpu_type_and_count(text: str) -> tuple[str, int]:
 
 
 def parse_memory_size(text: str) -> str:
-    """Convert a memory size such as 64gb to SLURM's notation, 64G. Local, pure.
+    """Convert a memory size such as 64gb to SLURM's notation, 64G. Pure.
 
     Raises:
         UsageError: The text is no memory size, or is a number without a unit.

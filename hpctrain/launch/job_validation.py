@@ -17,7 +17,7 @@ from hpctrain.launch.job_spec import BatchJob
 def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -> Iterator[str]:
     """Yield warnings where a training configuration does not suit the batch job that will run it.
 
-    Examples are GPUs that are requested but unused, and missing data files. Local.
+    Examples are GPUs that are requested but unused, and missing data files.
 
     Args:
         run: The configuration of one of the job's runs.
@@ -45,7 +45,7 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
 
 
 def describe_missing_pillow(run: Run) -> str | None:
-    """Return a warning if the run reads image files, and this Python has no Pillow. Local."""
+    """Return a warning if the run reads image files, and this Python has no Pillow."""
     if run.data.kind != "images" or find_spec("PIL"):
         return None
     return 'data.kind = "images" needs Pillow, which is not installed here: pip install pillow'

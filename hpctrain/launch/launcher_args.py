@@ -12,7 +12,7 @@ from hpctrain.launch.site_profile import Site
 
 
 def render_build_launch(lines: Iterable[str]) -> list[str]:
-    """Wrap lines that fill the bash array `launch` in the function `build_launch`. Local, pure."""
+    """Wrap lines that fill the bash array `launch` in the function `build_launch`. Pure."""
     return [
         "build_launch() { # for the nodes that are its arguments",
         "    ranks=$(($# * ranks_per_node))",
@@ -31,7 +31,7 @@ def render_mpirun_command(
 ) -> list[str]:
     """Return the job script lines that define the bash function `build_launch` for mpirun.
 
-    Local, pure.
+    Pure.
 
     Args:
         job: The job to launch.
@@ -61,8 +61,6 @@ def render_mpirun_command(
 def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
     """Return job script lines that add rank placement and cluster-specific flags to the launcher.
 
-    Local.
-
     Args:
         job: Provides the value of {cpus_per_rank} in the site's `placement`.
         site: Its `placement`, if set, replaces `default`.
@@ -79,14 +77,14 @@ def render_launcher_flags(job: BatchJob, site: Site, default: str) -> list[str]:
 
 
 def shell_join(texts: Iterable[str]) -> str:
-    """Quote each argument for bash and join them with spaces. Local, pure."""
+    """Quote each argument for bash and join them with spaces. Pure."""
     return " ".join(shell_quote(text) for text in texts)
 
 
 def render_modules_and_setup(job: BatchJob, site: Site) -> list[str]:
     """Return job script lines that run `module load` and the cluster's other setup commands.
 
-    Local, pure.
+    Pure.
 
     For Open MPI's mpirun they also collect the names of newly exported variables, to forward them.
     """
@@ -105,20 +103,18 @@ def _module_and_setup_commands(job: BatchJob, site: Site) -> list[str]:
 def uses_open_mpi_mpirun(site: Site) -> bool:
     """Return True if the cluster is configured to start ranks with Open MPI's mpirun.
 
-    Local, pure.
+    Pure.
     """
     return site.launcher == "mpirun" and site.mpi == "openmpi"
 
 
 def uses_hydra(site: Site) -> bool:
-    """Return True if the mpirun of MPICH or Intel MPI starts the ranks. Local, pure."""
+    """Return True if the mpirun of MPICH or Intel MPI starts the ranks. Pure."""
     return site.launcher == "mpirun" and site.mpi == "mpich"
 
 
 def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, ...]) -> list[str]:
     """Return script lines that forward environment variables to other nodes with `mpirun -x`.
-
-    Local.
 
     Args:
         job: Provides the variables of --env.
@@ -140,7 +136,7 @@ def render_env_forwarding(job: BatchJob, site: Site, scheduler_vars: tuple[str, 
 def env_vars_for_ranks(job: BatchJob, site: Site) -> dict[str, str]:
     """Return the environment variables to export to all ranks of a batch job.
 
-    They come from the cluster's settings file (site profile) and from --env. Local.
+    They come from the cluster's settings file (site profile) and from --env.
     """
     remote_shell = dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), site.agent)
     agent = {"OMPI_MCA_plm": "rsh", "PRTE_MCA_plm": "ssh", **remote_shell} if site.agent else {}

@@ -51,7 +51,7 @@ class LauncherCommand:
 
 
 def parse_launcher_command(argv: Sequence[str], *, in_container: bool) -> LauncherCommand | None:
-    """Split a command into its parts, or return None if it starts with no launcher. Local."""
+    """Split a command into its parts, or return None if it starts with no launcher."""
     words = list(argv)
     env = []
     python = []
@@ -122,7 +122,7 @@ def _find_python(launcher: Path, in_container: bool) -> str:
 
 
 def add_accelerate_config(command: LauncherCommand, env: Mapping[str, str]) -> None:
-    """Add the options from the file that `accelerate launch` would read, if any. Local."""
+    """Add the options from the file that `accelerate launch` would read, if any."""
     home = env.get("HF_HOME", env.get("XDG_CACHE_HOME", "~/.cache") + "/huggingface")
     path = Path(home, "accelerate/default_config.yaml").expanduser()
     if "config_file" in command.options:

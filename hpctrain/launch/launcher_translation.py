@@ -56,7 +56,7 @@ _KEEP_NOTE = (
 
 
 def translate_launcher(request: SubmitRequest, site: Site) -> SubmitRequest:
-    """Return the request with --ddp in place of its launcher, and print the result. Local.
+    """Return the request with --ddp in place of its launcher, and print the result.
 
     Raises:
         UsageError: The launcher's counts conflict with the job's, or an option has no equivalent.

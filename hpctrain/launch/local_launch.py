@@ -16,8 +16,6 @@ _OPEN_MPI_SIGNATURES = ("Open MPI", "OpenRTE", "PRRTE")
 def local_mpirun_command(ranks: int) -> tuple[list[str], dict[str, str]]:
     """Return the mpirun command line and environment that start `ranks` ranks on this machine.
 
-    Local.
-
     Raises:
         BackendError: There is no mpirun, or it hangs.
     """

@@ -21,7 +21,7 @@ _ENVIRONMENT_OPTIONS = ("-n", "--name", "--prefix", "--python")  # of conda and 
 
 
 def find_mpi_launcher(words: Sequence[str]) -> int | None:
-    """Return the index of the MPI launcher in a command or behind its wrapper. Local, pure."""
+    """Return the index of the MPI launcher in a command or behind its wrapper. Pure."""
     for index, word in enumerate(words):
         if "=" in word:  # a variable or an option, as in MPIRUN=/usr/bin/mpirun
             continue
@@ -48,7 +48,7 @@ def _starts_program(previous: str, following: Sequence[str]) -> bool:
 
 
 def make_mpi_launcher_error(request: SubmitRequest, start: int, nodes: int) -> UsageError:
-    """Return the error for a command whose word number `start` is an MPI launcher. Local, pure."""
+    """Return the error for a command whose word number `start` is an MPI launcher. Pure."""
     launcher, *words = request.program[start:]
     starts = (i for i, word in enumerate(words) if re.fullmatch(_PROGRAM, Path(word).name))
     end = next(starts, len(words))

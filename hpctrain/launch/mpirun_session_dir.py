@@ -83,8 +83,6 @@ fi
 def render_mpirun_sigterm_guard(job: BatchJob, flags: str, *, remote_shell: bool) -> list[str]:
     """Return script lines that block SIGTERM for mpirun and give it a private session folder.
 
-    Local.
-
     They fill the bash arrays `mpi_env` and `block_term`, which go before mpirun.
 
     Args:
@@ -98,7 +96,7 @@ def render_mpirun_sigterm_guard(job: BatchJob, flags: str, *, remote_shell: bool
 
 
 def mpirun_session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) -> dict[str, str]:
-    """Return environment variables that give a local mpirun a private session directory. Local.
+    """Return environment variables that give a local mpirun a private session directory.
 
     The result is empty for other launchers, and if the site has configured a location. The
     directory is reused by later launches. On other nodes Open MPI's daemon creates one of the same

@@ -60,7 +60,7 @@ probe_on() {
 
 
 def render_pbs_script(job: BatchJob, site: Site) -> str:
-    """Generate the PBS batch script for a job. Local, pure.
+    """Generate the PBS batch script for a job. Pure.
 
     Raises:
         UsageError: The job uses an option that PBS does not support.

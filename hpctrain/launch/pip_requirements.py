@@ -30,8 +30,6 @@ _FILE_OPTION = re.compile(r"(?:-[rcef]\s*|--(?:requirement|constraint|editable|f
 def requirements_build_args(file: Path, binds: Sequence[str]) -> list[str]:
     """Return the Apptainer build arguments that install a pip requirements file into an image.
 
-    Local.
-
     Where the file pins torch with `==`, the image gets that torch.
 
     Args:

@@ -18,7 +18,7 @@ _MAX_SHEBANG_BYTES = 256
 def find_program_python(
     argv: Sequence[str], env: Mapping[str, str]
 ) -> tuple[str | None, dict[str, str]]:
-    """Return the path of a command's Python, and the variables with which it starts. Local.
+    """Return the path of a command's Python, and the variables with which it starts.
 
     The path is None if it does not exist here, or if a wrapper such as `conda run` chooses it.
     """
@@ -47,7 +47,7 @@ def find_program_python(
 
 
 def is_this_python(path: str) -> bool:
-    """Return True if `path` starts this interpreter in the same virtual environment. Local."""
+    """Return True if `path` starts this interpreter in the same virtual environment."""
     is_same_folder = Path(path).parent.samefile(Path(sys.executable).parent)
     return is_same_folder and os.path.samefile(path, sys.executable)
 

@@ -30,7 +30,7 @@ _BUILT_IN_SITES_DIR = Path(__file__).resolve().parent / "sites"
 
 
 def check_single_line(text: str) -> str:
-    """Return the text unchanged if it has no line break or other control character. Local.
+    """Return the text unchanged if it has no line break or other control character.
 
     Raises:
         ValueError: The text has such a character.
@@ -130,7 +130,7 @@ class Site(Table, JobResourceOptions):
 
 
 def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.environ) -> Site:
-    """Load and validate a cluster's job settings (site profile) from TOML, by name or path. Local.
+    """Load and validate a cluster's job settings (site profile) from TOML, by name or path.
 
     Args:
         name_or_path: A name, or the path of a file that ends with .toml.
@@ -152,15 +152,12 @@ def load_site_profile(name_or_path: str, environment: Mapping[str, str] = os.env
 
 
 def is_built_in_profile(name: str) -> bool:
-    """Return True if no profile of the user or the site hides the built-in one. Local."""
+    """Return True if no profile of the user or the site hides the built-in one."""
     return find_site_profile_files()[name].parent == _BUILT_IN_SITES_DIR
 
 
 def find_site_profile_files(environment: Mapping[str, str] = os.environ) -> dict[str, Path]:
-    """Find all TOML files with a cluster's job settings (site profiles); return them by name.
-
-    Local.
-    """
+    """Find all TOML files with a cluster's job settings (site profiles); return them by name."""
     profiles: dict[str, Path] = {}
     for folder in _site_profile_search_path(environment):
         if not folder.is_dir():

@@ -32,8 +32,6 @@ _TRIAL_RANKS_PER_NODE = 2
 def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
     """Submit a one-minute diagnostic job (`hpctrain doctor`) to test a cluster's job settings.
 
-    Local.
-
     Args:
         profile: Path of the site profile.
         resources: The nodes, GPUs, queue and account to request.
@@ -60,7 +58,7 @@ def submit_test_job(profile: Path, resources: SubmitRequest) -> SubmittedJob:
 
 
 def read_job_output(job: SubmittedJob) -> str:
-    """Read the log files of one batch job, identified by the job number in their names. Local."""
+    """Read the log files of one batch job, identified by the job number in their names."""
     number = re.sub(r"\D.*", "", job.id)  # PBS appends its server's name
     logs = [path for path in job.script.parent.iterdir() if path.suffix not in (".sh", ".toml")]
     job_logs = [path for path in logs if re.search(rf"\D{number}\b", path.name)]
@@ -68,10 +66,7 @@ def read_job_output(job: SubmittedJob) -> str:
 
 
 def parse_job_log_exit_code(log: str) -> int | None:
-    """Return the exit code that the job script wrote into its log, or None if it wrote none.
-
-    Local.
-    """
+    """Return the exit code that the job script wrote into its log, or None if it wrote none."""
     codes = re.findall(r"^job \S+: attempt 1 ended with (\d+)", log, re.MULTILINE)
     return int(codes[-1]) if codes else None
 
@@ -79,7 +74,7 @@ def parse_job_log_exit_code(log: str) -> int | None:
 def autodetect_site_profile(name: str, environment: Mapping[str, str] = os.environ) -> str:
     """Detect this cluster's scheduler, MPI and modules, and return them as a TOML settings file.
 
-    The user can then edit this site profile; its comments list the queues and accounts. Local.
+    The user can then edit this site profile; its comments list the queues and accounts.
 
     Args:
         name: Name of the site.

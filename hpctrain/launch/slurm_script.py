@@ -193,7 +193,7 @@ _SUBMIT_FOLLOW_UP = r"""
 
 
 def render_slurm_script(job: BatchJob, site: Site) -> str:
-    """Generate the SLURM batch script for a job. Local, pure.
+    """Generate the SLURM batch script for a job. Pure.
 
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but the launcher is not srun.

@@ -34,7 +34,7 @@ _INACCESSIBLE = (FileNotFoundError, PermissionError, NotADirectoryError)
 
 
 class SourceSearch:
-    """The source files below some folders, by their real paths. Local.
+    """The source files below some folders, by their real paths.
 
     The search is bounded, since a folder may be a whole home directory. It therefore takes the
     roots in order, and within each first the folders that are closest to other code.

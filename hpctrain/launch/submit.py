@@ -32,7 +32,7 @@ _SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_scrip
 def render_job_script(job: BatchJob, site: Site) -> str:
     """Generate the text of the batch job script for the cluster's scheduler, SLURM or PBS.
 
-    Local, pure.
+    Pure.
 
     Raises:
         UsageError: The job uses an option that this scheduler does not support.
@@ -43,7 +43,7 @@ def render_job_script(job: BatchJob, site: Site) -> str:
 def versioned_file_path(folder: str, name: str, number: int) -> str:
     """Return the path of a numbered version of a file, such as job-001.sh for job.sh.
 
-    Local, pure.
+    Pure.
     """
     stem, _, suffix = name.partition(".")
     return f"{folder}/{stem}-{number:03}.{suffix}"
@@ -53,8 +53,6 @@ def write_versioned_file(
     folder: str, name: str, text_for: Callable[[str], str], *, private: bool = False
 ) -> Path:
     """Write the next numbered version of a file unless the newest is identical; return its path.
-
-    Local.
 
     Args:
         folder: The job's folder; created if necessary.
@@ -99,7 +97,7 @@ def _read_if_permitted(path: Path) -> bytes | None:
 
 
 def write_job_files(job: BatchJob, site: Site) -> Path:
-    """Write the job's configuration, frozen code and script; return the script's path. Local.
+    """Write the job's configuration, frozen code and script; return the script's path.
 
     Raises:
         WriteError: the folder cannot be written.
@@ -108,7 +106,7 @@ def write_job_files(job: BatchJob, site: Site) -> Path:
 
 
 def store_job(job: BatchJob, site: Site) -> BatchJob:
-    """Write the job's files, and return the job with their final paths. Local.
+    """Write the job's files, and return the job with their final paths.
 
     Raises:
         WriteError: the folder cannot be written.
@@ -128,7 +126,7 @@ def store_job(job: BatchJob, site: Site) -> BatchJob:
 
 
 def submit_stored_job(job: BatchJob, site: Site) -> tuple[str, str]:
-    """Submit the result of `store_job`, and return the job's id and cluster. Local.
+    """Submit the result of `store_job`, and return the job's id and cluster.
 
     Raises:
         BackendError: The scheduler is missing or rejects the job.
@@ -141,7 +139,7 @@ def submit_stored_job(job: BatchJob, site: Site) -> tuple[str, str]:
 
 
 def duplicate_job_warning(job: BatchJob, site: Site) -> str | None:
-    """Return a warning if a job of the same name is already in the queue, else nothing. Local."""
+    """Return a warning if a job of the same name is already in the queue, else nothing."""
     scheduler = SCHEDULERS[site.scheduler]
     cluster = scheduler.parse_cluster_name("\n".join([*site.directives, *job.directives]))
     queued = scheduler.describe_job(name=job.name, cluster=cluster)
@@ -155,8 +153,6 @@ def duplicate_job_warning(job: BatchJob, site: Site) -> str | None:
 
 def format_remaining_budget(job: BatchJob) -> str | None:
     """Describe the used and remaining node-hour budget of a job's runs; None without a budget.
-
-    Local.
 
     Raises:
         NewerFormatError: a newer hpctrain wrote in a run folder.
@@ -175,7 +171,7 @@ def format_remaining_budget(job: BatchJob) -> str | None:
 
 
 def format_requested_resources(job: BatchJob, site: Site) -> str:
-    """Describe the nodes, time, cores, memory and GPUs that a job asks for. Local, pure."""
+    """Describe the nodes, time, cores, memory and GPUs that a job asks for. Pure."""
     nodes = format_count_with_noun(job.nodes + job.spare, "node")
     if job.spare:
         nodes += f" ({job.spare} spare)"
@@ -195,7 +191,7 @@ def format_requested_resources(job: BatchJob, site: Site) -> str:
 
 
 def format_job_mpi(site: Site) -> str:
-    """Name the MPI family and the launcher for which a job is written. Local, pure."""
+    """Name the MPI family and the launcher for which a job is written. Pure."""
     text = f"the {MPI_FAMILY_NAMES[site.mpi]} family, started by {site.launcher}"
     if site.launcher == "srun" and site.srun_mpi:
         text += f" --mpi={site.srun_mpi}"
@@ -213,7 +209,7 @@ def _format_gpus(job: BatchJob, site: Site) -> str:
 
 
 def one_core_per_gpu_warning(job: BatchJob) -> str | None:
-    """Return a warning if GPU ranks get only one CPU core each, the default, else None. Local."""
+    """Return a warning if GPU ranks get only one CPU core each, the default, else None."""
     if not job.gpus_per_node or job.cpus_per_rank > 1:
         return None
     return (
@@ -225,7 +221,7 @@ def one_core_per_gpu_warning(job: BatchJob) -> str | None:
 def check_job_container_mpi(job: BatchJob, site: Site) -> str | None:
     """Check that a batch job's container image has the cluster's kind of MPI: Open MPI or MPICH.
 
-    The check is skipped if the image cannot be read on this node. Local.
+    The check is skipped if the image cannot be read on this node.
 
     Returns:
         A warning if the image has no MPI label or cannot be inspected from this node, else None.

@@ -121,7 +121,7 @@ class JobResourceOptions:
     ] = 2
 
     def validate_option_values(self) -> None:
-        """Check every option against its allowed range or pattern. Local.
+        """Check every option against its allowed range or pattern.
 
         Raises:
             UsageError: A value is invalid; names the option and the allowed values.
@@ -285,7 +285,7 @@ class SubmitOptionSpec:
 
 
 def check_count_in_range(flag: str, value: int, minimum: int) -> None:
-    """Check that a count is between `minimum` and `MAX_COUNT`. Local, pure.
+    """Check that a count is between `minimum` and `MAX_COUNT`. Pure.
 
     Raises:
         UsageError: The message names the option and both limits.
@@ -297,7 +297,7 @@ def check_count_in_range(flag: str, value: int, minimum: int) -> None:
 def resolve_option_aliases(options: Mapping[str, Any]) -> dict[str, Any]:
     """Replace the old names of job submission options, such as `at_least`, with the current ones.
 
-    Local, pure.
+    Pure.
 
     Raises:
         UsageError: An option is given under both of its names.
@@ -312,7 +312,7 @@ def iter_option_specs(*classes: type) -> Iterator[SubmitOptionSpec]:
     """Yield the name, type and default of each dataclass field that is a command-line option.
 
     These are the fields annotated with `CliOption`, from which `hpctrain submit` gets its options.
-    Local, pure.
+    Pure.
     """
     for cls in classes:
         hints = get_type_hints(cls, include_extras=True)
@@ -327,7 +327,7 @@ def iter_option_specs(*classes: type) -> Iterator[SubmitOptionSpec]:
 
 
 def make_submit_request(options: Mapping[str, Any], **other_fields: Any) -> SubmitRequest:
-    """Build a `SubmitRequest` from option values by name, ignoring those that are None. Local.
+    """Build a `SubmitRequest` from option values by name, ignoring those that are None.
 
     Args:
         options: Values for the options of `SubmitRequest` and `JobResourceOptions`.

@@ -32,7 +32,7 @@ def run_sweep(
     complete: Collection[Path] = (),
     log: Callable[[str], None],
 ) -> tuple[int, list[Path]]:
-    """Train every run of a hyperparameter grid, one after the other. Local.
+    """Train every run of a hyperparameter grid, one after the other.
 
     If a run stops early, by itself or through a forwarded signal, the sweep ends too, and the same
     command resumes it later. A run that fails does not prevent the remaining ones.

@@ -30,8 +30,6 @@ class GridSearchTrial:
     def run_folder(self, out: Path) -> Path:
         """Return the output folder of this run of a grid search: `out` with the run's name added.
 
-        Local.
-
         Raises:
             UsageError: The folder's name would be too long.
         """
@@ -51,7 +49,7 @@ def expand_search_grid(
 ) -> tuple[GridSearchTrial, ...]:
     """Return every combination of a hyperparameter grid's values, the last key changing fastest.
 
-    Local, pure.
+    Pure.
 
     Args:
         grid: Each table.key=value,value,...; commas inside brackets or quotes do not split.

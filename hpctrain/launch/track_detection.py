@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 def calls_track(argv: Sequence[str]) -> bool:
-    """Search a command's Python script, and the project's modules that it imports. Local."""
+    """Search a command's Python script, and the project's modules that it imports."""
     pending = [Path(word) for word in argv if word.endswith(".py")]
     roots = [Path(), *(script.parent for script in pending)]
     for flag, module in pairwise(argv):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 def make_cnn(config: Cnn, spec: Spec) -> nn.Module:
-    """Build the small CNN, which maps (B, channels, height, width) to (B, n_outputs). Local.
+    """Build the small CNN, which maps (B, channels, height, width) to (B, n_outputs).
 
     Raises:
         ConfigError: The images are too small for the number of pooling layers.

@@ -26,7 +26,7 @@ _CONTAINER_TYPES = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
 def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
-    """Apply `torch.compile` to each layer in place, keeping the parameter names. Local.
+    """Apply `torch.compile` to each layer in place, keeping the parameter names.
 
     Args:
         module: The model.
@@ -56,7 +56,7 @@ def _wrap_forward_for_compile(forward: Callable[..., Any]) -> Callable[..., Any]
 
 
 def force_eager_mode(enabled: bool = True) -> AbstractContextManager[None]:
-    """Return a context in which compiled code runs eagerly, if `enabled`. Local."""
+    """Return a context in which compiled code runs eagerly, if `enabled`."""
     stance = getattr(torch.compiler, "set_stance", None)  # since torch 2.6
     if not enabled or stance is None or not torch_compat.is_dynamo_imported():
         return nullcontext()
@@ -65,7 +65,7 @@ def force_eager_mode(enabled: bool = True) -> AbstractContextManager[None]:
 
 
 def enable_activation_checkpoints(module: nn.Module) -> None:
-    """Apply activation checkpointing to each layer of the model, in place. Local.
+    """Apply activation checkpointing to each layer of the model, in place.
 
     A layer keeps only its inputs and is recomputed in the backward pass. Results are bitwise
     identical, including dropout and running statistics.
@@ -117,7 +117,7 @@ class _RestoreBuffersOnRecompute:
         self._after: dict[str, Tensor] = {}
 
     def changed_buffer_names(self) -> set[str]:
-        """Return the names of the layer's buffers that its forward pass has modified. Local.
+        """Return the names of the layer's buffers that its forward pass has modified.
 
         An example is the running mean of batch normalization.
         """
@@ -139,7 +139,7 @@ class _RestoreBuffersOnRecompute:
 
 
 def iter_model_blocks(module: nn.Module) -> Iterator[nn.Module]:
-    """Yield a model's composite blocks, such as transformer or residual blocks. Local.
+    """Yield a model's composite blocks, such as transformer or residual blocks.
 
     The search goes to any depth, down to the first container of several blocks. A model that
     consists of single operations counts as one layer.

@@ -30,19 +30,19 @@ class ModelKeys(Table):
     """
 
     def check_data_config(self, data: Source) -> None:
-        """Check that the [data] section suits this model, before any data are loaded. Local.
+        """Check that the [data] section suits this model, before any data are loaded.
 
         Raises:
             ValueError: It does not.
         """
 
     def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the module for an existing run, which an earlier release may have begun. Local."""
+        """Create the module for an existing run, which an earlier release may have begun."""
         return self.build(spec)
 
     @abstractmethod
     def build(self, spec: Spec) -> nn.Module:
-        """Create the `nn.Module`, sized for the dataset that `spec` describes. Local.
+        """Create the `nn.Module`, sized for the dataset that `spec` describes.
 
         The module maps a batch of inputs to outputs.
 
@@ -59,7 +59,7 @@ class ModelTable(ModelKeys):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True if this model can be trained on the dataset that `spec` describes. Local.
+        """Return True if this model can be trained on the dataset that `spec` describes.
 
         By default that means classification or regression on float vectors or images.
         """
@@ -67,7 +67,7 @@ class ModelTable(ModelKeys):
         return supported and spec.input_dtype == "float32"
 
     def require_fit(self, spec: Spec) -> None:
-        """Check that this model can be trained on the dataset that `spec` describes. Local.
+        """Check that this model can be trained on the dataset that `spec` describes.
 
         Raises:
             ConfigError: It does not. The message lists the built-in models that do.
@@ -104,7 +104,7 @@ class Logistic(ModelTable):
     """Add a bias (intercept) term."""
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build a single linear layer, sized for the dataset that `spec` describes. Local.
+        """Build a single linear layer, sized for the dataset that `spec` describes.
 
         Raises:
             ConfigError: the data are not float vectors or images.
@@ -128,7 +128,7 @@ class Mlp(ModelTable):
     """Dropout probability after each hidden layer."""
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build the multi-layer perceptron: (B, *input_shape) -> (B, n_outputs). Local.
+        """Build the multi-layer perceptron: (B, *input_shape) -> (B, n_outputs).
 
         Raises:
             ConfigError: the data are not float vectors or images.
@@ -153,11 +153,11 @@ class Cnn(ModelTable):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True if a CNN suits the dataset: float images (channels, height, width). Local."""
+        """Return True if a CNN suits the dataset: float images (channels, height, width)."""
         return super().supports_data(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build the CNN: (B, channels, height, width) -> (B, n_outputs). Local.
+        """Build the CNN: (B, channels, height, width) -> (B, n_outputs).
 
         Raises:
             ConfigError: the data are not images, or too small for so many blocks.
@@ -180,14 +180,11 @@ class Resnet20(ModelTable):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True if ResNet-20 suits the data: float images (channels, height, width).
-
-        Local.
-        """
+        """Return True if ResNet-20 suits the data: float images (channels, height, width)."""
         return super().supports_data(spec) and len(spec.input_shape) == 3
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build ResNet-20: (B, channels, height, width) -> (B, n_outputs). Local.
+        """Build ResNet-20: (B, channels, height, width) -> (B, n_outputs).
 
         Raises:
             ConfigError: the data are not images of at least 8x8 pixels.
@@ -208,7 +205,7 @@ class Unet(ModelTable):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True for float fields whose targets have the same height and width. Local."""
+        """Return True for float fields whose targets have the same height and width."""
         inputs = spec.input_shape
         targets = spec.target_shape
         return (
@@ -235,7 +232,7 @@ class Unet(ModelTable):
         return hint
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build the U-Net. Local.
+        """Build the U-Net.
 
         Raises:
             ConfigError: The inputs and targets are not fields on the same grid.
@@ -271,11 +268,11 @@ class Gpt(ModelTable):
 
     @classmethod
     def supports_data(cls, spec: Spec) -> bool:
-        """Return True if GPT suits the dataset: language modeling on token sequences. Local."""
+        """Return True if GPT suits the dataset: language modeling on token sequences."""
         return spec.task == "language"
 
     def build(self, spec: Spec) -> nn.Module:
-        """Build the transformer: int64 (B, T ≤ context) -> (B, T, n_outputs). Local.
+        """Build the transformer: int64 (B, T ≤ context) -> (B, T, n_outputs).
 
         Raises:
             ConfigError: the data are not tokens.
@@ -311,7 +308,7 @@ class CustomModel(ModelKeys):
         return self.kind.endswith(".from_pretrained")
 
     def check_data_config(self, data: Source) -> None:
-        """Check that text for a pretrained model is tokenized by a named tokenizer. Local.
+        """Check that text for a pretrained model is tokenized by a named tokenizer.
 
         Failing here avoids downloading the model. A model that a user's function builds is checked
         after it is built.
@@ -321,7 +318,7 @@ class CustomModel(ModelKeys):
             raise ValueError(data.describe_missing_tokenizer(name))
 
     def build(self, spec: Spec) -> nn.Module:
-        """Create the model by calling the function that the user named in `model.kind`. Local.
+        """Create the model by calling the function that the user named in `model.kind`.
 
         The function receives `spec`, the description of the dataset's shapes and task.
 
@@ -333,7 +330,7 @@ class CustomModel(ModelKeys):
         return make_custom_model(self, spec)
 
     def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the model of an existing run, without new runs' checks and mode changes. Local."""
+        """Create the model of an existing run, without new runs' checks and mode changes."""
         from hpctrain.models.custom_model import make_custom_model
 
         return make_custom_model(self, spec, is_new_run=False)

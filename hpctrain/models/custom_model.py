@@ -28,7 +28,7 @@ _SETTING_TYPES = (bool, int, float, str, list, tuple)
 
 
 def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> nn.Module:
-    """Create a model by calling the user's own function, and validate the result. Local.
+    """Create a model by calling the user's own function, and validate the result.
 
     The function receives `spec`, the description of the dataset's shapes and task. If `is_new_run`
     is False, the model is checked and its train/eval modes are set as in release 0.6.0, whose

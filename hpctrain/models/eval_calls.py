@@ -27,7 +27,7 @@ _original_train = nn.Module.train
 
 @contextmanager
 def record_eval_calls() -> Iterator[None]:
-    """Count the user's calls of `eval()` and `train(False)` on each module in this block. Local."""
+    """Count the user's calls of `eval()` and `train(False)` on each module in this block."""
     global _n_recorders, _original_train
     module_class: Any = nn.Module
     with _lock:
@@ -45,7 +45,7 @@ def record_eval_calls() -> Iterator[None]:
 
 
 def count_eval_calls(module: nn.Module) -> int:
-    """Return the number of user `eval()` calls on a module since its last `train()`. Local."""
+    """Return the number of user `eval()` calls on a module since its last `train()`."""
     return int(vars(module).get(_COUNT, 0))
 
 

@@ -34,7 +34,7 @@ _VOCAB_MULTIPLE = 64
 
 
 def make_gpt(config: Gpt, spec: Spec) -> nn.Module:
-    """Build the GPT model, which maps int64 tokens (B, T ≤ context) to (B, T, n_outputs). Local."""
+    """Build the GPT model, which maps int64 tokens (B, T ≤ context) to (B, T, n_outputs)."""
     return _GptModule(config, spec.input_shape[0], spec.n_outputs)
 
 

@@ -10,31 +10,31 @@ from torch import nn
 
 
 def package_of(module: nn.Module) -> str:
-    """Return the top-level package that defines a module's class. Local."""
+    """Return the top-level package that defines a module's class."""
     return type(module).__module__.partition(".")[0]
 
 
 def unwrap_peft(module: Any) -> Any:
-    """Return the model inside a `PeftModel`, or else the module itself. Local."""
+    """Return the model inside a `PeftModel`, or else the module itself."""
     peft = sys.modules.get("peft.peft_model")
     return module.get_base_model() if peft and isinstance(module, peft.PeftModel) else module
 
 
 def is_hf_model(module: nn.Module) -> bool:
-    """Return True for a model of transformers, with or without peft's wrapper. Local."""
+    """Return True for a model of transformers, with or without peft's wrapper."""
     modeling = sys.modules.get("transformers.modeling_utils")
     return modeling is not None and isinstance(unwrap_peft(module), modeling.PreTrainedModel)
 
 
 def find_hf_models(module: nn.Module) -> list[Any]:
-    """Return the outermost Hugging Face models in a module, which may be one itself. Local."""
+    """Return the outermost Hugging Face models in a module, which may be one itself."""
     if is_hf_model(module):
         return [module]
     return [model for child in module.children() for model in find_hf_models(child)]
 
 
 def set_class_names(module: Any, classes: Sequence[str]) -> str:
-    """Give a Hugging Face classifier the data's class names, unless it has its own. Local.
+    """Give a Hugging Face classifier the data's class names, unless it has its own.
 
     Returns:
         A warning if its own names differ from the data's, or else "".

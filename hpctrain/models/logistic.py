@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def make_logistic(config: Logistic, spec: Spec) -> nn.Module:
-    """Build a zero-initialized linear model; binary classification gets one output. Local."""
+    """Build a zero-initialized linear model; binary classification gets one output."""
     binary = spec.task == "classification" and spec.n_outputs == 2
     binary = binary and spec.ignore_index is None  # ignore_index needs the softmax loss
     n_inputs = torch.Size(spec.input_shape).numel()

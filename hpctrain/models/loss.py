@@ -49,7 +49,7 @@ def per_sample_loss(
     compiles: bool = False,
     on_errors: OnErrors | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Run the forward pass and return each sample's loss and correctness. Local.
+    """Run the forward pass and return each sample's loss and correctness.
 
     Args:
         module: The model. If it has a method `per_sample_loss(inputs, targets)`, that is called
@@ -132,7 +132,7 @@ def per_sample_loss(
 
 
 def check_class_labels(module: nn.Module, data: DataSets) -> None:
-    """Reject a classification task whose labels are probably not classes, or only one class. Local.
+    """Reject a classification task whose labels are probably not classes, or only one class.
 
     Raises:
         DataError: The message describes the labels and says what to change.
@@ -149,7 +149,7 @@ def check_class_labels(module: nn.Module, data: DataSets) -> None:
 
 
 def is_loss_per_token_or_pixel(module: nn.Module, spec: Spec) -> bool:
-    """Return True if the loss is averaged over tokens or pixels instead of samples. Local.
+    """Return True if the loss is averaged over tokens or pixels instead of samples.
 
     The result is equal on all ranks.
     """
@@ -161,7 +161,7 @@ def is_loss_per_token_or_pixel(module: nn.Module, spec: Spec) -> bool:
 def count_loss_targets(
     module: nn.Module, spec: Spec, inputs: BatchData, targets: BatchData
 ) -> float:
-    """Return the number by which a batch's summed loss is divided to get the mean. Local.
+    """Return the number by which a batch's summed loss is divided to get the mean.
 
     It is the number of tokens or pixels that are not ignored if the loss is averaged over those,
     and otherwise the number of samples.
@@ -192,7 +192,7 @@ def validation_loss(
     compiles: bool = False,
     on_errors: OnErrors | None = None,
 ) -> tuple[Tensor, Tensor]:
-    """Return each sample's loss and correctness, detached, for validation. Local.
+    """Return each sample's loss and correctness, detached, for validation.
 
     The arguments are those of `per_sample_loss`.
     """
@@ -206,7 +206,7 @@ def validation_loss(
 def regression_rmse(
     module: nn.Module, spec: Spec, loss: float, gaps: float = 0.0
 ) -> dict[str, float]:
-    """Convert a regression's mean loss to the root mean squared error. Local.
+    """Convert a regression's mean loss to the root mean squared error.
 
     Args:
         module: The model.
@@ -227,7 +227,7 @@ def regression_rmse(
 
 
 def to_original_units(values: Tensor, spec: Spec) -> Tensor:
-    """Undo the standardization of outputs or targets (B, ...), whose channels come first. Local."""
+    """Undo the standardization of outputs or targets (B, ...), whose channels come first."""
     smallest, largest = _FLOAT32_SCALES
     if (
         min(spec.target_std) < smallest
@@ -241,7 +241,7 @@ def to_original_units(values: Tensor, spec: Spec) -> Tensor:
 
 
 def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
-    """Call `compute` under `torch.no_grad()`, and retry with gradients if that fails. Local.
+    """Call `compute` under `torch.no_grad()`, and retry with gradients if that fails.
 
     A model or its loss may differentiate internally, as physics-informed networks do.
     """
@@ -255,13 +255,13 @@ def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
 
 
 def parameter_dtype(module: nn.Module) -> torch.dtype:
-    """Return the real dtype of the module's first non-integer parameter, or float32. Local."""
+    """Return the real dtype of the module's first non-integer parameter, or float32."""
     dtypes = (p.real.dtype if p.is_complex() else p.dtype for p in module.parameters())
     return next((dtype for dtype in dtypes if dtype.is_floating_point), torch.float32)
 
 
 def cast_inputs(part: BatchData, module: nn.Module) -> BatchData:
-    """Cast the floating-point tensors of a possibly nested batch to the module's precision. Local.
+    """Cast the floating-point tensors of a possibly nested batch to the module's precision.
 
     A batch that is one complex tensor is cast too, if the module has complex tensors.
     """
@@ -299,7 +299,7 @@ def _compile_loss(loss: Callable[..., LossAndCorrect]) -> Callable[..., LossAndC
 def language_model_loss(
     outputs_BTV: Tensor, targets_BT: Tensor, dtype: torch.dtype
 ) -> LossAndCorrect:
-    """Return each sample's mean cross-entropy and accuracy over its tokens. Local."""
+    """Return each sample's mean cross-entropy and accuracy over its tokens."""
     if _use_low_memory_loss(outputs_BTV):
         loss_BT, hits_BT = LowMemoryCrossEntropy.apply(outputs_BTV, targets_BT, dtype)
         return loss_BT.mean(1), hits_BT.to(dtype).mean(1)
@@ -312,7 +312,7 @@ def language_model_loss(
 def masked_cross_entropy_sum(
     outputs: Tensor, targets: Tensor, valid: Tensor, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
-    """Sum the cross-entropy over each sample's tokens or pixels, skipping masked ones. Local.
+    """Sum the cross-entropy over each sample's tokens or pixels, skipping masked ones.
 
     Returns each sample's summed loss and its number of correct predictions.
 

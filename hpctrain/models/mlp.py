@@ -17,7 +17,7 @@ _ACTIVATIONS: dict[str, type[nn.Module]] = {"relu": nn.ReLU, "tanh": nn.Tanh, "g
 
 
 def make_mlp(config: Mlp, spec: Spec) -> nn.Module:
-    """Build the multi-layer perceptron, which maps (B, *input_shape) to (B, n_outputs). Local."""
+    """Build the multi-layer perceptron, which maps (B, *input_shape) to (B, n_outputs)."""
     layers: OrderedDict[str, nn.Module] = OrderedDict(flatten=nn.Flatten())
     width = torch.Size(spec.input_shape).numel()
     for depth, next_width in enumerate(config.widths, start=1):

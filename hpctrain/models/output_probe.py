@@ -51,7 +51,7 @@ class OutputProbe:
     """The largest result of `measure_deviation` that is attributed to rounding differences."""
 
     def measure_deviation(self, module: nn.Module) -> float:
-        """Return the relative distance of a module's outputs from the recorded ones. Local.
+        """Return the relative distance of a module's outputs from the recorded ones.
 
         The module must be in eval mode. Exceptions from its forward pass are not caught.
         """
@@ -64,7 +64,7 @@ class OutputProbe:
 
 
 def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
-    """Run a module in eval mode on a made-up input, and leave it as it was. Local.
+    """Run a module in eval mode on a made-up input, and leave it as it was.
 
     Returns None if the module fails on that input, or does not give the same finite output twice.
     """
@@ -154,7 +154,7 @@ def _find_device(module: nn.Module) -> torch.device:
 
 @contextmanager
 def preserve_generators() -> Iterator[None]:
-    """Restore the global generators of Python, NumPy and torch after the block. Local."""
+    """Restore the global generators of Python, NumPy and torch after the block."""
     state = GLOBAL_RNGS.state()
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
     gpu_states = [torch.cuda.get_rng_state(gpu) for gpu in gpus]

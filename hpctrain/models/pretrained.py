@@ -26,7 +26,7 @@ _MAX_BYTE_VOCABULARY = 512
 
 
 def load_pretrained_model(config: CustomModel) -> Any:
-    """Call the configured `from_pretrained` method with `[model.args]` and return the model. Local.
+    """Call the configured `from_pretrained` method with `[model.args]` and return the model.
 
     Raises:
         ConfigError: The method is missing or rejects the arguments.
@@ -44,7 +44,7 @@ def load_pretrained_model(config: CustomModel) -> Any:
 
 
 def switch_off_kv_cache(module: Any) -> None:
-    """Run a Hugging Face model without its key-value cache, unless a call asks for it. Local."""
+    """Run a Hugging Face model without its key-value cache, unless a call asks for it."""
     if not is_hf_model(module) or hasattr(module, "per_sample_loss"):
         return
     # The `forward` of a user's subclass may not accept `use_cache`.
@@ -54,7 +54,7 @@ def switch_off_kv_cache(module: Any) -> None:
 
 
 def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> None:
-    """Check that no pretrained word or subword model is fed byte or character tokens. Local.
+    """Check that no pretrained word or subword model is fed byte or character tokens.
 
     Raises:
         ConfigError: Such a model receives the byte or character tokens unchanged.
@@ -79,7 +79,7 @@ def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> Non
 
 
 def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> None:
-    """Check the pretrained language models in a module against the data. Local.
+    """Check the pretrained language models in a module against the data.
 
     `is_loaded` is True if `from_pretrained` returned the module. The module then counts as
     pretrained even if transformers has not marked its weights as loaded.
@@ -99,7 +99,7 @@ def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> 
 
 
 def check_causality(module: nn.Module, data: Source, spec: Spec) -> None:
-    """Check that the pretrained language model of a user's function predicts next tokens. Local.
+    """Check that the pretrained language model of a user's function predicts next tokens.
 
     Raises:
         ConfigError: It does not, and the data are text. Other data may have other targets.

@@ -35,7 +35,7 @@ _NORM_GROUPS = 8
 
 
 def make_resnet20(config: Resnet20, spec: Spec) -> nn.Module:
-    """Build ResNet-20, which maps (B, channels, height, width) to (B, n_outputs). Local.
+    """Build ResNet-20, which maps (B, channels, height, width) to (B, n_outputs).
 
     Raises:
         ConfigError: The images are smaller than 8x8 pixels.

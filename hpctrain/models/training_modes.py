@@ -23,7 +23,7 @@ _EVAL_MODULES = "eval_modules"
 
 
 def switch_hf_models_to_training(module: nn.Module) -> None:
-    """Switch the trainable Hugging Face models in a module from eval mode to training. Local.
+    """Switch the trainable Hugging Face models in a module from eval mode to training.
 
     Frozen batch normalization stays in eval mode. Frozen models stay as they are, and so do
     models on which the user has called `train()`, and parts on which the user has called `eval()`.
@@ -51,7 +51,7 @@ def switch_hf_models_to_training(module: nn.Module) -> None:
 
 
 def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
-    """Return checkpoint counters that list the submodules in eval mode. Local.
+    """Return checkpoint counters that list the submodules in eval mode.
 
     The result is empty unless the module contains a Hugging Face model.
     """
@@ -62,7 +62,7 @@ def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
 
 
 def restore_modes(module: nn.Module, counters: Mapping[str, Counter]) -> None:
-    """Restore the train/eval modes that `modes_state_dict` saved. Local.
+    """Restore the train/eval modes that `modes_state_dict` saved.
 
     Checkpoints up to release 0.6.0 hold no modes, and leave the module unchanged.
     """
@@ -73,7 +73,7 @@ def restore_modes(module: nn.Module, counters: Mapping[str, Counter]) -> None:
 
 
 def describe_modes(module: nn.Module) -> str:
-    """Say how many dropout and normalization layers do not train; "" if all of them do. Local."""
+    """Say how many dropout and normalization layers do not train; "" if all of them do."""
     counts = []
     for kind, is_of_kind in ("dropout", _is_dropout), ("normalization", _is_normalization):
         modes = [layer.training for layer in module.modules() if is_of_kind(layer)]

@@ -16,7 +16,7 @@ _MAX_LISTED_NAMES = 3
 
 
 def load_initial_weights(module: nn.Module, path: Path) -> str:
-    """Copy the tensors of a weights file that match by name and shape into a module. Local.
+    """Copy the tensors of a weights file that match by name and shape into a module.
 
     Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". No code from the file
     is executed.

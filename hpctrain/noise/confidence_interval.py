@@ -67,7 +67,7 @@ def windowed_ratio_confidence(
 
     There is one result for each trailing window of training steps.
 
-    Local, pure.
+    Pure.
 
     Args:
         weight_n: (n,) weight of each step; non-negative, and not all zero within a window.
@@ -90,7 +90,7 @@ def equal_weight_block_edges(weight_n: FloatArray, starts: IndexArray) -> IndexA
     1) indices of the block edges.
 
     A step is never divided, so some blocks are empty if a few steps carry most of the weight.
-    Local, pure.
+    Pure.
     """
     cumulative = _prefix_sums(weight_n)
     weight_before = cumulative[starts][:, None]
@@ -109,7 +109,7 @@ def equal_weight_block_edges(weight_n: FloatArray, starts: IndexArray) -> IndexA
 def fieller_confidence_intervals(
     share: FloatArray, top: FloatArray, bottom: FloatArray
 ) -> RatioConfidenceIntervals:
-    """Compute a ratio of two means and its confidence interval by Fieller's method. Local, pure.
+    """Compute a ratio of two means and its confidence interval by Fieller's method. Pure.
 
     There is one result for each window of training steps, computed from the means of its blocks of
     steps.
@@ -169,7 +169,7 @@ def estimate_log_ratio_drift(share: FloatArray, log_ratio: FloatArray) -> FloatA
     The drift is the change of the ratio's logarithm from the older to the newer half of the window.
 
     The difference x of the two halves' means is shrunk by its noise to x (1 - v / x²), or 0 if v >
-    x². v is the variance of the window's mean, from the scatter within the halves. Local, pure.
+    x². v is the variance of the window's mean, from the scatter within the halves. Pure.
 
     Args:
         share: (windows, blocks) block weights that sum to 1.

@@ -42,7 +42,7 @@ def within_rank_grad_variance(
 ) -> float:
     """Estimate the per-sample gradient variance from one step's micro-batches within ranks.
 
-    This is `within` in the module docstring. Local, pure.
+    This is `within` in the module docstring. Pure.
 
     Args:
         micro_weighted_sq: sum_ra b_ra |g_ra|².
@@ -67,7 +67,7 @@ def estimate_rank_data_skew(between_n: FloatArray, within_n: FloatArray) -> Data
     The result is the ratio of between-rank to within-rank gradient variance over several steps,
     with a lower confidence bound. It is 1 for IID data.
 
-    The steps are normalized and averaged as for B_S. Local, pure.
+    The steps are normalized and averaged as for B_S. Pure.
 
     Args:
         between_n: (n,) the between-rank variance at each step, oldest first.

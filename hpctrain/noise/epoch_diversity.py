@@ -31,7 +31,7 @@ from hpctrain.state import Placed, State
 
 
 class EpochDiversity:
-    """Accumulates DiveBatch's gradient diversity estimate over the steps of one epoch. Local.
+    """Accumulates DiveBatch's gradient diversity estimate over the steps of one epoch.
 
     It implements `Stateful` and holds P float64 numbers. Its inputs must be identical on all ranks.
     At the end of an epoch call `b_s()`, then `reset()`.

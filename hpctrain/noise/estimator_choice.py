@@ -27,7 +27,7 @@ def choose_noise_estimator(
     replicas: int,
     asynchronous: bool,
 ) -> NoiseEstimatorKind:
-    """Choose how to measure the gradient noise in this training setup, or "off". Local, pure.
+    """Choose how to measure the gradient noise in this training setup, or "off". Pure.
 
     Args:
         measure: `batch.measure`; "auto" measures if that costs no extra message or pass.

@@ -24,7 +24,7 @@ import numpy as np
 
 
 def b_s(x_ND: np.ndarray, residual_N: np.ndarray) -> float:
-    """Return the gradient diversity B_S of a generalized linear model. Local, pure.
+    """Return the gradient diversity B_S of a generalized linear model. Pure.
 
     B_S = n sum r_i² |x_i|² / |X' r|², or inf if the gradients cancel.
 
@@ -41,7 +41,7 @@ def b_s(x_ND: np.ndarray, residual_N: np.ndarray) -> float:
 
 
 def feature_bound(x_ND: np.ndarray) -> float:
-    """Return a lower bound on a generalized linear model's gradient diversity B_S. Local, pure.
+    """Return a lower bound on a generalized linear model's gradient diversity B_S. Pure.
 
     It depends only on the (n, d) feature matrix, and holds for any residuals.
     """
@@ -54,7 +54,7 @@ def worst_residuals(x_ND: np.ndarray) -> np.ndarray:
 
     They attain `feature_bound` if all rows of the feature matrix have equal norms.
 
-    Local, pure.
+    Pure.
     """
     left, _, _ = np.linalg.svd(np.asarray(x_ND, np.float64), full_matrices=False)
     top_N: np.ndarray = left[:, 0]
@@ -64,7 +64,7 @@ def worst_residuals(x_ND: np.ndarray) -> np.ndarray:
 def random_feature_bound(samples: int, features: int) -> float:
     """Return a lower bound on the gradient diversity B_S of a linear model on random features.
 
-    The features are independent and have unit variance. Local, pure.
+    The features are independent and have unit variance. Pure.
     """
     n = samples
     d = features
@@ -76,7 +76,7 @@ def conflicts(x_ND: np.ndarray) -> int:
 
     This is rho, the maximum degree of the conflict graph of the (n, d) feature matrix.
 
-    Holds an (n, n) matrix in memory. Local, pure.
+    Holds an (n, n) matrix in memory. Pure.
     """
     used = (np.asarray(x_ND) != 0).astype(np.float32)
     shared = used @ used.T > 0
@@ -87,7 +87,6 @@ def conflicts(x_ND: np.ndarray) -> int:
 def conflict_bound(x_ND: np.ndarray) -> float:
     """Return a lower bound on the gradient diversity B_S of a linear model on sparse features.
 
-    It is n / (rho + 1), where each of the n samples shares features with at most rho others. Local,
-    pure.
+    It is n / (rho + 1), where each of the n samples shares features with at most rho others. Pure.
     """
     return len(x_ND) / (conflicts(x_ND) + 1.0)

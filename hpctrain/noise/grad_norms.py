@@ -1,4 +1,4 @@
-"""Measure this rank's squared gradient norms during the backward pass. Local.
+"""Measure this rank's squared gradient norms during the backward pass.
 
 If the step's loss is a mean over the B samples of a replica, the backward pass leaves
 

@@ -127,7 +127,7 @@ def from_sums(
     sq_L: Tensor,
     sum_P: Tensor,
 ) -> GradientDiversity:
-    """Compute the gradient diversity from sums of per-sample gradients. Local, pure.
+    """Compute the gradient diversity from sums of per-sample gradients. Pure.
 
     Args:
         samples: m, the number of samples in the sums.
@@ -155,14 +155,14 @@ def from_sums(
 
 
 def gradient_diversity_of_matrix(g_ND: Tensor) -> GradientDiversity:
-    """Compute the gradient diversity of an (n, d) matrix of per-sample gradients. Local, pure."""
+    """Compute the gradient diversity of an (n, d) matrix of per-sample gradients. Pure."""
     g = g_ND.double()
     sizes = [g.shape[1]]
     return from_sums(len(g), len(g), ["all"], sizes, g.square().sum()[None], g.sum(0))
 
 
 def effective_rank(gram_MM: Tensor) -> float:
-    """Return the effective rank (grad_erank) of M gradients from their Gram matrix. Local, pure.
+    """Return the effective rank (grad_erank) of M gradients from their Gram matrix. Pure.
 
     It is exp(-sum_k p_k log p_k) with p_k = sigma_k / sum sigma, where sigma_k are the singular
     values of the matrix with one gradient per row. It lies between 1 (all parallel) and min(M, P)

@@ -6,7 +6,7 @@ from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 
 def format_compact_number(number: float) -> str:
-    """Format a positive number with two or three digits: 9.3, 870, 3.1k, 33k, 1.2M. Local, pure."""
+    """Format a positive number with two or three digits: 9.3, 870, 3.1k, 33k, 1.2M. Pure."""
     # The limits are the values from which a number would be rounded to 10.0 or to 1000.
     for unit in ("", "k", "M", "G"):
         if number < 9.95:
@@ -22,7 +22,7 @@ def format_noise_estimate(estimate: NoiseEstimate) -> str:
 
     The result reads `B_S 3.1k [2.2k-4.6k]`, or `B_S at least 4.2k` if only a lower bound is known.
 
-    Local, pure.
+    Pure.
     """
     if not estimate.resolved:
         return f"B_S at least {format_compact_number(estimate.low)}"
@@ -35,7 +35,7 @@ def sample_efficiency(b_s: float, batch_global: float) -> float:
 
         1 / (1 + (B - 1) / B_S)
 
-    Local, pure.
+    Pure.
 
     Source: Yin et al. 2018, arXiv 1706.05699: a step of B samples gains as much as B single-sample
     steps divided by 1 + (B - 1) / B_S. AdaScale's gain divided by its scale, arXiv 2007.05105, is
@@ -49,7 +49,7 @@ def format_sample_efficiency(estimate: NoiseEstimate, batch_global: float) -> st
 
     The result reads `sample efficiency 86 %`, with "at least" if only a lower bound is known.
 
-    Local, pure.
+    Pure.
     """
     bound = "" if estimate.resolved else "at least "
     b_s = estimate.b_s if estimate.resolved else estimate.low

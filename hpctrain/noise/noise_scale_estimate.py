@@ -44,7 +44,7 @@ class GroupSums:
     def moments(self) -> tuple[float, float]:
         """Return unbiased estimates of the gradient variance and squared mean, (s2, mu2).
 
-        Local, pure.
+        Pure.
 
         Raises:
             ValueError: there are fewer than two groups, so the variance is undefined.

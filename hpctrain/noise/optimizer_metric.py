@@ -62,7 +62,7 @@ class SecondMoment(NamedTuple):
 def read_torch_second_moment(
     state: Mapping[str, Any], group: Mapping[str, Any]
 ) -> SecondMoment | None:
-    """Return the second moment in a torch optimizer's state, if it is kept as by Adam. Local.
+    """Return the second moment in a torch optimizer's state, if it is kept as by Adam.
 
     Args:
         state: The optimizer's state of one parameter; the values have that parameter's shape.
@@ -78,7 +78,7 @@ def read_torch_second_moment(
 
 
 def second_moment_from_momentum(momentum_N: Tensor, beta: float) -> SecondMoment:
-    """Estimate the mean squared gradient element of a matrix from Muon's momentum. Local.
+    """Estimate the mean squared gradient element of a matrix from Muon's momentum.
 
     Muon keeps no second moment. The momentum of independent gradients with mean zero has
     (1 - beta) / (1 + beta) times their mean square, so that factor is taken out. An element then
@@ -89,7 +89,7 @@ def second_moment_from_momentum(momentum_N: Tensor, beta: float) -> SecondMoment
 
 
 class OptimizerMetric:
-    """Divides gradients by the optimizer's denominator. Local, and without a host sync.
+    """Divides gradients by the optimizer's denominator. It needs no host sync.
 
     Args:
         flat: The model.

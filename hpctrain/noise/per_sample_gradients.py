@@ -50,16 +50,16 @@ class PerSampleGradients:
     """Maps each parameter name to its (B, *parameter shape) per-sample gradients."""
 
     def squares(self) -> Tensor:
-        """Return the (B, L) float64 squared gradient norms by sample and parameter. Local, pure."""
+        """Return the (B, L) float64 squared gradient norms by sample and parameter. Pure."""
         rows = [g.flatten(1).square().sum(1, dtype=torch.float64) for g in self.parts.values()]
         return torch.stack(rows, 1)
 
     def total(self) -> Tensor:
-        """Return the sum of the per-sample gradients as a flat (P,) float64 vector. Local, pure."""
+        """Return the sum of the per-sample gradients as a flat (P,) float64 vector. Pure."""
         return torch.cat([g.sum(0, dtype=torch.float64).flatten() for g in self.parts.values()])
 
     def products(self, other: PerSampleGradients) -> Tensor:
-        """Return the (B, B') float64 inner products with another batch's gradients. Local, pure."""
+        """Return the (B, B') float64 inner products with another batch's gradients. Pure."""
         total = torch.zeros((), dtype=torch.float64)
         for name, g in self.parts.items():
             total = total + g.flatten(1).double() @ other.parts[name].flatten(1).double().T
@@ -67,7 +67,7 @@ class PerSampleGradients:
 
 
 class PerSample:
-    """Computes per-sample gradients of a module under a loss function with `vmap`. Local.
+    """Computes per-sample gradients of a module under a loss function with `vmap`.
 
     Args:
         module: The model. Parameters with `requires_grad` count, and tied ones count once.
@@ -193,7 +193,7 @@ def _rebuild_batch_of_one(part: BatchData, tensors: Iterator[Tensor]) -> BatchDa
 
 
 def check_no_batch_norm(module: nn.Module) -> None:
-    """Check that a module has no batch normalization, which per-sample gradients rule out. Local.
+    """Check that a module has no batch normalization, which per-sample gradients rule out.
 
     Raises:
         ConfigError: it has; the message names the first such layer.

@@ -78,7 +78,7 @@ class NoiseAverage:
         self.skipped = 0
 
     def add(self, sums: GroupSums) -> None:
-        """Add one step's gradient statistics; non-finite ones are skipped and counted. Local.
+        """Add one step's gradient statistics; non-finite ones are skipped and counted.
 
         Raises:
             ValueError: the step has fewer than two groups.
@@ -96,7 +96,7 @@ class NoiseAverage:
         self._n_rows += 1
 
     def estimate(self) -> NoiseEstimate | None:
-        """Return the current estimate of B_S, the gradient noise scale plus 1. Local.
+        """Return the current estimate of B_S, the gradient noise scale plus 1.
 
         It has a confidence interval. No state is changed.
 
@@ -125,7 +125,7 @@ class NoiseAverage:
         return noise_scale_from_best_window(ratio, lengths, next_mean_square)
 
     def state(self) -> State:
-        """Return the recent steps' gradient noise measurements to save in a checkpoint. Local.
+        """Return the recent steps' gradient noise measurements to save in a checkpoint.
 
         Each row is (gradient variance s2, squared mean gradient mu2, weight), oldest first.
         """
@@ -133,7 +133,7 @@ class NoiseAverage:
         return State({"steps": Placed(rows)}, {"skipped": self.skipped})
 
     def load_state(self, state: State) -> None:
-        """Restore the recent steps' gradient noise measurements from a checkpoint. Local."""
+        """Restore the recent steps' gradient noise measurements from a checkpoint."""
         rows = state.tensors["steps"].tensor.numpy()
         self._n_rows = len(rows)
         self._rows[: self._n_rows] = rows
@@ -150,7 +150,7 @@ def trailing_mean_sq_grad_norms(square_n: FloatArray) -> tuple[FloatArray, float
     This is m_t, the mean of s2 + mu2. Dividing by it keeps early, large gradients from outweighing
     later ones in the noise estimate.
 
-    The second result is the normalizer of the next step. Local, pure.
+    The second result is the normalizer of the next step. Pure.
 
     Args:
         square_n: (n,) s2 + mu2 at each step, n > 1.
@@ -170,7 +170,7 @@ def averaging_window_starts(n: int) -> IndexArray:
 
     The windows double in length, shortest first, and the last covers all n measured steps.
 
-    Local, pure.
+    Pure.
     """
     lengths = []
     length = MIN_WINDOW
@@ -188,7 +188,7 @@ def noise_scale_from_best_window(
     The best is the shortest window with a narrow confidence interval, or else the most precise one.
     The result is given as B_S, the noise scale plus 1.
 
-    Local, pure.
+    Pure.
 
     Args:
         ratio: The ratio s2 / mu2 in each window, shortest first.
@@ -222,7 +222,7 @@ def noise_scale_from_best_window(
 def _choose_window(
     ratio: RatioConfidenceIntervals, b_s: FloatArray, low: FloatArray, high: FloatArray
 ) -> int:
-    """Return the index of the best window, given each one's B_S and its interval. Local, pure."""
+    """Return the index of the best window, given each one's B_S and its interval. Pure."""
     best = 0
     # The intersection of the intervals of all shorter windows.
     at_least = 0.0

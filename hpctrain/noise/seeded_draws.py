@@ -14,7 +14,7 @@ _MIN_VECTORIZED_SEEDS = 256
 
 
 def draw_once_per_seed(first_seed: int, count: int, below: int) -> np.ndarray:
-    """Return the result of `torch.randint(below, ())` for each of `count` consecutive seeds. Local.
+    """Return the result of `torch.randint(below, ())` for each of `count` consecutive seeds.
 
     `below` is at most 2^24, and the result is (count,) int64.
     """

@@ -101,7 +101,7 @@ class AdamWOptimizer(Optimizer):
         return slices
 
     def second_moment(self, position: int) -> SecondMoment | None:
-        """Return a parameter's second moment, with the bias correction of its last update. Local.
+        """Return a parameter's second moment, with the bias correction of its last update.
 
         It is None before the first update, and unless this optimizer updates the whole parameter.
         """
@@ -118,7 +118,7 @@ class AdamWOptimizer(Optimizer):
         return SecondMoment(self.vectors["exp_avg_sq"][in_state], 1.0 - self._b2**decays, self._eps)
 
     def state(self) -> State:
-        """Return AdamW's moments and its step counts (for bias correction) to checkpoint. Local.
+        """Return AdamW's moments and its step counts (for bias correction) to checkpoint.
 
         "counts" holds the number of updates, and of their samples with `half_life_batch`. It is a
         tensor because replicas can differ. "missed" counts the updates that each parameter skipped,

@@ -52,7 +52,7 @@ class OptimizerTable(Table):
         return True
 
     def check_keeps_second_moments(self) -> None:
-        """Check that every rank has all parameters' second moments, for the noise metric. Local.
+        """Check that every rank has all parameters' second moments, for the noise metric.
 
         Raises:
             ValueError: `batch.metric = "optimizer"` cannot work with this section.
@@ -75,7 +75,7 @@ class OptimizerTable(Table):
 
     @abstractmethod
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the optimizer for a model's parameters, or for this rank's shard. Local."""
+        """Create the optimizer for a model's parameters, or for this rank's shard."""
 
 
 class Sgd(OptimizerTable):
@@ -110,7 +110,7 @@ class Sgd(OptimizerTable):
         return self
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the SGD optimizer for a model's parameters, or for this rank's shard. Local."""
+        """Create the SGD optimizer for a model's parameters, or for this rank's shard."""
         from hpctrain.optimizer.sgd import SgdOptimizer
 
         return SgdOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
@@ -141,7 +141,7 @@ class MuonGroup(Group):
     """Decoupled weight decay."""
 
     def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
-        """Create the Muon optimizer for the parameters with these indices. Local.
+        """Create the Muon optimizer for the parameters with these indices.
 
         Raises:
             ConfigError: not all of them are matrices of hidden layers.
@@ -162,7 +162,7 @@ class ClassGroup(Group):
     _check_args = field_validator("args")(_reject_lr_in_args)
 
     def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
-        """Create the group's torch optimizer for the parameters with these indices. Local.
+        """Create the group's torch optimizer for the parameters with these indices.
 
         Raises:
             ConfigError: the class cannot be imported or used.
@@ -234,7 +234,7 @@ class AdamW(OptimizerTable):
         return not self.group
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the AdamW optimizer for a model's parameters, or for this rank's shard. Local.
+        """Create the AdamW optimizer for a model's parameters, or for this rank's shard.
 
         Parameter groups that are configured with another optimizer get their own.
         """
@@ -277,7 +277,7 @@ class CustomOptimizer(OptimizerTable):
         return False
 
     def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the configured `torch.optim` optimizer for a model's parameters. Local.
+        """Create the configured `torch.optim` optimizer for a model's parameters.
 
         Parameter groups that are configured with another optimizer get their own.
 

@@ -19,7 +19,7 @@ class FirstMoment(NamedTuple):
 
 
 def find_first_moments(optimizer: torch.optim.Optimizer) -> dict[Tensor, FirstMoment]:
-    """Return each parameter's first moment; {} unless `step` is that of Adam or AdamW. Local."""
+    """Return each parameter's first moment; {} unless `step` is that of Adam or AdamW."""
     # A subclass with a step of its own may clip the gradient first, or use the moment differently.
     known = [inspect.unwrap(cls.step) for cls in (torch.optim.Adam, torch.optim.AdamW)]
     # A wrapper class may lack `step`, and forward the call through `__getattr__`.

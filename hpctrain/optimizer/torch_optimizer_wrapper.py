@@ -37,7 +37,7 @@ def build_torch_optimizer(
     flat: FlatModel,
     clip_norm: float | None = None,
 ) -> TorchOptimizerWrapper:
-    """Import and instantiate a torch optimizer class for some of a model's parameters. Local.
+    """Import and instantiate a torch optimizer class for some of a model's parameters.
 
     Args:
         key: The configuration key that names the class, for messages.
@@ -129,7 +129,7 @@ class TorchOptimizerWrapper(Optimizer):
         return {i: moments[p] for i, p in enumerate(self._flat.parameters) if p in moments}
 
     def second_moment(self, position: int) -> SecondMoment | None:
-        """Return a parameter's second moment, if the class keeps it as torch's Adam does. Local."""
+        """Return a parameter's second moment, if the class keeps it as torch's Adam does."""
         parameter = self._flat.parameters[position]
         state = self._optimizer.state.get(parameter, {})
         if "exp_avg_sq" not in state:
@@ -142,17 +142,17 @@ class TorchOptimizerWrapper(Optimizer):
         return moment._replace(values=moment.values.as_strided((moment.values.numel(),), (1,)))
 
     def list_torch_optimizers(self) -> list[torch.optim.Optimizer]:
-        """Return the wrapped optimizer in a list. Local."""
+        """Return the wrapped optimizer in a list."""
         return [self._optimizer]
 
     def reset(self) -> None:
-        """Restore the wrapped optimizer's initial state, for the present weights. Local."""
+        """Restore the wrapped optimizer's initial state, for the present weights."""
         copies = weight_copies.find_weight_copies([self._optimizer])
         self._optimizer.load_state_dict(deepcopy(self._initial_state))
         weight_copies.load_copies(self._optimizer, {copy.path: copy.parameter for copy in copies})
 
     def state(self) -> State:
-        """Return the wrapped optimizer's state for a checkpoint, identical on all ranks. Local.
+        """Return the wrapped optimizer's state for a checkpoint, identical on all ranks.
 
         The keys are "<key>.<parameter>" and "<key>.group 0". Of a parameter group, only the numbers
         that the optimizer changed or added are saved; the others are settings.
@@ -179,7 +179,7 @@ class TorchOptimizerWrapper(Optimizer):
         return State(tensors, counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the wrapped optimizer's state from a checkpoint. Local.
+        """Restore the wrapped optimizer's state from a checkpoint.
 
         Raises:
             ConfigError: the state belongs to another model.

@@ -62,7 +62,7 @@ def is_torch_optimizer(optimizer: object) -> bool:
 
 @torch.no_grad()
 def find_weight_copies(optimizers: Iterable[Any]) -> list[WeightCopy]:
-    """Return the weight copies that the given optimizers keep. Local; it may wait for the GPU."""
+    """Return the weight copies that the given optimizers keep. It may wait for the GPU."""
     copies: dict[int, WeightCopy] = {}
     for number, optimizer in enumerate(optimizers):
         search = _Search(optimizer, number)
@@ -79,7 +79,7 @@ def find_weight_copies(optimizers: Iterable[Any]) -> list[WeightCopy]:
 
 @contextmanager
 def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
-    """Move the optimizers' copies by as much as a `with` block moves the parameters. Local.
+    """Move the optimizers' copies by as much as a `with` block moves the parameters.
 
     Inside the block, each copy is overwritten with its difference from the parameter, so no extra
     memory is needed.
@@ -102,7 +102,7 @@ def moving_weight_copies(optimizers: Iterable[Any]) -> Iterator[None]:
 
 
 def find_copies_outside_state(optimizer: Any) -> dict[str, Tensor]:
-    """Return the copies that are not in `optimizer.state`, by path, for a checkpoint. Local."""
+    """Return the copies that are not in `optimizer.state`, by path, for a checkpoint."""
     copies = [] if is_torch_optimizer(optimizer) else find_weight_copies([optimizer])
     # A path begins with the optimizer's number, which is 0 for the only one.
     return {copy.path: copy.tensor for copy in copies if not copy.path.startswith("0.state.")}
@@ -110,7 +110,7 @@ def find_copies_outside_state(optimizer: Any) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def load_copies(optimizer: Any, saved: Mapping[str, Tensor]) -> None:
-    """Overwrite an optimizer's tensors by path, except those that it has not created yet. Local."""
+    """Overwrite an optimizer's tensors by path, except those that it has not created yet."""
     if not saved:
         return
     for family in _Search(optimizer, number=0).families.values():

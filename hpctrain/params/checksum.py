@@ -13,7 +13,7 @@ _ROW_WORDS = 1021
 
 
 def checksum_each_tensor(tensors: Iterable[Tensor]) -> list[str]:
-    """Return a checksum of each tensor's dtype, shape and bits. Local.
+    """Return a checksum of each tensor's dtype, shape and bits.
 
     It depends on the position of each entry, and not on the strides. A tensor on a GPU stays there,
     and the host waits once per device. Only checksums from the same kind of device are comparable.
@@ -36,7 +36,7 @@ def checksum_each_tensor(tensors: Iterable[Tensor]) -> list[str]:
 
 
 def combined_tensor_checksum(tensors: Iterable[Tensor]) -> bytes:
-    """Return one checksum over the dtypes, shapes and bits of all the tensors. Local."""
+    """Return one checksum over the dtypes, shapes and bits of all the tensors."""
     return xxh3_64_hexdigest(" ".join(checksum_each_tensor(tensors)).encode()).encode()
 
 

@@ -14,12 +14,12 @@ from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 
 
 def is_dtensor(tensor: Any) -> bool:
-    """Return True if the tensor is a `DTensor`, without importing that class. Local."""
+    """Return True if the tensor is a `DTensor`, without importing that class."""
     return hasattr(tensor, "to_local")
 
 
 def reshard_fsdp2_parameters(module: nn.Module) -> None:
-    """Make FSDP2 free its gathered parameters and register the shards again. Local.
+    """Make FSDP2 free its gathered parameters and register the shards again.
 
     They stay gathered after a forward pass without backward, and the next pass would reuse them.
     """
@@ -28,23 +28,20 @@ def reshard_fsdp2_parameters(module: nn.Module) -> None:
 
 
 def uses_fsdp1(module: nn.Module) -> bool:
-    """Return whether any part of the module is a `FullyShardedDataParallel`. Local."""
+    """Return whether any part of the module is a `FullyShardedDataParallel`."""
     fsdp = sys.modules.get("torch.distributed.fsdp")
     wrapper = fsdp.FullyShardedDataParallel if fsdp else None
     return wrapper is not None and any(isinstance(part, wrapper) for part in module.modules())
 
 
 def local_shard(tensor: Any) -> Tensor:
-    """Return this rank's shard of a `DTensor`, or a plain tensor, detached and not copied.
-
-    Local.
-    """
+    """Return this rank's shard of a `DTensor`, or a plain tensor, detached and not copied."""
     local: Tensor = tensor.detach()
     return local.to_local() if is_dtensor(local) else local  # type: ignore[attr-defined] # DTensor
 
 
 def shard_addresses(tensors: Sequence[Tensor]) -> list[int]:
-    """Return the address of each tensor's `local_shard`, without a tensor operation. Local."""
+    """Return the address of each tensor's `local_shard`, without a tensor operation."""
     classes = set(map(type, tensors))  # checking each class once is faster; runs every step
     if any(map(is_dtensor, classes)):
         tensors = list(map(torch_compat.dtensor_local_shard, tensors))
@@ -52,10 +49,7 @@ def shard_addresses(tensors: Sequence[Tensor]) -> list[int]:
 
 
 def shard_mesh_coordinates(tensor: Any) -> list[int]:
-    """Return this rank's index along each mesh dimension over which a `DTensor` is sharded.
-
-    Local.
-    """
+    """Return this rank's index along each mesh dimension over which a `DTensor` is sharded."""
     mesh = tensor.device_mesh
     return [mesh.get_local_rank(dim) for dim, p in enumerate(tensor.placements) if _is_sharded(p)]
 
@@ -69,7 +63,7 @@ def _is_sharded(placement: Any) -> bool:
 
 
 def shard_for_checkpoint(tensor: Any) -> Placed:
-    """Prepare this rank's shard of a `DTensor` for saving in a checkpoint. Local.
+    """Prepare this rank's shard of a `DTensor` for saving in a checkpoint.
 
     The result holds the flattened shard and the index ranges that it covers in the full tensor.
 
@@ -110,7 +104,7 @@ def shard_for_checkpoint(tensor: Any) -> Placed:
 
 
 def prefix_keys_with_shard_id(state: State, shard: int) -> State:
-    """Prefix the tensor names of a checkpoint state with the index of a model shard. Local.
+    """Prefix the tensor names of a checkpoint state with the index of a model shard.
 
     This keeps the states of a sharded model's parts apart in one checkpoint.
 
@@ -125,7 +119,7 @@ def prefix_keys_with_shard_id(state: State, shard: int) -> State:
 
 
 def select_shard_state(state: State, shard: int) -> State:
-    """Extract the tensors that belong to one shard of the model from a checkpoint state. Local.
+    """Extract the tensors that belong to one shard of the model from a checkpoint state.
 
     It undoes `prefix_keys_with_shard_id`, which put the shard's index before their names.
     """
@@ -134,10 +128,7 @@ def select_shard_state(state: State, shard: int) -> State:
 
 
 def dtensor_like(template: Any, local: Tensor) -> Any:
-    """Wrap a local shard as a `DTensor` with the mesh, placements and shape of `template`.
-
-    Local.
-    """
+    """Wrap a local shard as a `DTensor` with the mesh, placements and shape of `template`."""
     return type(template.data).from_local(
         local.reshape(template.to_local().shape),
         template.device_mesh,

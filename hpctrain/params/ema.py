@@ -17,7 +17,7 @@ from hpctrain.state import Placed, State
 
 
 class EmaWeights:
-    """Exponential moving average of a model's parameters, equal on all ranks. Local.
+    """Exponential moving average of a model's parameters, equal on all ranks.
 
     Args:
         flat: The model, with its initial weights.

@@ -16,7 +16,7 @@ class ChannelsLast(nn.Module):
     def forward(self, images: Tensor) -> Tensor:
         """Convert a batch of images to channels-last memory format, copying only if needed.
 
-        Afterwards (B, H·W·C) is contiguous. Local.
+        Afterwards (B, H·W·C) is contiguous.
         """
         b, c, h, w = images.shape
         # Not `contiguous(memory_format=channels_last)`: with one channel that returns its argument,
@@ -25,7 +25,7 @@ class ChannelsLast(nn.Module):
 
 
 def is_channels_last(weight: Tensor) -> bool:
-    """Return True if a weight has `channels_last` or `channels_last_3d` strides. Local.
+    """Return True if a weight has `channels_last` or `channels_last_3d` strides.
 
     Strides that are also the default ones do not count.
     """
@@ -37,19 +37,19 @@ def is_channels_last(weight: Tensor) -> bool:
 
 
 def view_flat_as_weight(entries_N: Tensor, shape: torch.Size, *, channels_last: bool) -> Tensor:
-    """View a flat tensor as a weight of the given shape, contiguous or channels-last. Local."""
+    """View a flat tensor as a weight of the given shape, contiguous or channels-last."""
     if channels_last:
         return entries_N.view(shape[0], *shape[2:], shape[1]).movedim(-1, 1)
     return entries_N.view(shape)
 
 
 def view_weight_as_matrix(weight: Tensor) -> Tensor:
-    """View a weight as a matrix (outputs, everything else), with columns in memory order. Local."""
+    """View a weight as a matrix (outputs, everything else), with columns in memory order."""
     return (weight.movedim(1, -1) if is_channels_last(weight) else weight).view(len(weight), -1)
 
 
 def match_optimizer_state_strides(optimizer: torch.optim.Optimizer) -> None:
-    """Give every optimizer state tensor the strides of its parameter. Local.
+    """Give every optimizer state tensor the strides of its parameter.
 
     Files and messages store tensors contiguously, and `load_state_dict` leaves them so. Fused
     kernels pair elements by their position in memory: on a CPU they would silently use the moments

@@ -32,7 +32,7 @@ _SavedTensors = Mapping[str, Placed]
 
 
 class _StateDictContents:
-    """Sorts a module's `state_dict()` entries into parameters, buffers and extra state. Local.
+    """Sorts a module's `state_dict()` entries into parameters, buffers and extra state.
 
     Checkpoints save and restore the three in different ways.
 
@@ -70,7 +70,7 @@ class _StateDictContents:
 
 
 def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
-    """Return a module's `state_dict(keep_vars=True)` without wrapper prefixes in its keys. Local.
+    """Return a module's `state_dict(keep_vars=True)` without wrapper prefixes in its keys.
 
     An example is the "_orig_mod." that `torch.compile` adds.
     """
@@ -78,14 +78,14 @@ def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
 
 
 def persistent_buffers(module: nn.Module) -> dict[str, Tensor]:
-    """Return the persistent buffers, such as running statistics, by name. Local."""
+    """Return the persistent buffers, such as running statistics, by name."""
     persistent = _persistent_buffer_names(module)
     named = ((strip_wrapper_prefixes(name), buffer) for name, buffer in module.named_buffers())
     return {name: buffer for name, buffer in named if f"buffer.{name}" in persistent}
 
 
 def get_module_state(module: nn.Module) -> State:
-    """Return a module's state for a checkpoint; the tensors alias the module's memory. Local.
+    """Return a module's state for a checkpoint; the tensors alias the module's memory.
 
     - "param.NAME", frozen ones too, is replicated. Of a DTensor it is this rank's shard, and the
       counter "shape.NAME" is the full shape.
@@ -127,12 +127,12 @@ def get_module_state(module: nn.Module) -> State:
 
 
 def saved_order(state: State) -> list[str]:
-    """Return a model's parameter and buffer names in order; [] before release 0.5.0. Local."""
+    """Return a model's parameter and buffer names in order; [] before release 0.5.0."""
     return list(json.loads(str(state.counters.get(ORDER, "[]"))))
 
 
 def describe_reordering(before: State, now: State) -> str:
-    """Say which tensors of a model have changed places, or return "" if none has. Local."""
+    """Say which tensors of a model have changed places, or return "" if none has."""
     old = saved_order(before)
     new = saved_order(now)
     common = set(old) & set(new)
@@ -145,7 +145,7 @@ def describe_reordering(before: State, now: State) -> str:
 
 
 def load_module_state(module: nn.Module, state: State) -> None:
-    """Restore a module in place, through its `load_state_dict()` and hooks. Local.
+    """Restore a module in place, through its `load_state_dict()` and hooks.
 
     Raises:
         ConfigError: The names or shapes in the state are not this model's.
@@ -177,7 +177,7 @@ def load_module_state(module: nn.Module, state: State) -> None:
 
 
 def unpack_extra_state(state: State, current: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the entries of `state_dict()` that are neither parameters nor buffers. Local.
+    """Return the entries of `state_dict()` that are neither parameters nor buffers.
 
     Args:
         state: The result of `get_module_state`.

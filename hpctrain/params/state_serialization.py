@@ -40,7 +40,7 @@ def serialize(
     objects: bool = False,
     skipped: list[UsageError] | None = None,
 ) -> tuple[str, list[Tensor]]:
-    """Split a nested value into JSON text and the list of tensors that the text refers to. Local.
+    """Split a nested value into JSON text and the list of tensors that the text refers to.
 
     The tensors are not copied.
 
@@ -64,7 +64,7 @@ def serialize(
 
 
 def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
-    """Rebuild a nested value from the JSON text and the tensors of `serialize`. Local.
+    """Rebuild a nested value from the JSON text and the tensors of `serialize`.
 
     Args:
         text: The JSON text.
@@ -113,7 +113,7 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
 
 
 def count_serialized_objects(text: str) -> int:
-    """Count the custom Python objects, such as RNGs, in the JSON text of a saved state. Local.
+    """Count the custom Python objects, such as RNGs, in the JSON text of a saved state.
 
     They are not pickled, so `deserialize` can only restore them into existing objects (`current`).
     """
@@ -121,7 +121,7 @@ def count_serialized_objects(text: str) -> int:
 
 
 def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
-    """Return the unsharded shape of each `DTensor` in the JSON text of a saved state. Local.
+    """Return the unsharded shape of each `DTensor` in the JSON text of a saved state.
 
     The keys are positions in the list of tensors that was saved with the text.
     """

@@ -19,7 +19,7 @@ _DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
 
 
 def is_excluded_from_checkpoint(value: Any) -> bool:
-    """Return True for values in a `state_dict()` that a checkpoint leaves out. Local.
+    """Return True for values in a `state_dict()` that a checkpoint leaves out.
 
     They are references that the training script creates again, not state.
 
@@ -42,8 +42,6 @@ def _has_state_dict(value: Any) -> bool:
 
 def get_object_state(value: Any) -> Any:
     """Extract the state of a Python object for a checkpoint; None if its type is unsupported.
-
-    Local.
 
     Known are objects with `state_dict()`, random generators of torch, NumPy and Python,
     dataclasses, namespaces, named tuples, enumerations, and the states of torch's DDP hooks.
@@ -69,7 +67,7 @@ def get_object_state(value: Any) -> Any:
 
 
 def restore_object_state(value: Any, state: Any) -> Any:
-    """Load a state from `get_object_state` into an object and return the object. Local.
+    """Load a state from `get_object_state` into an object and return the object.
 
     Immutable objects, such as named tuples and enumerations, are replaced by new ones.
     """
@@ -94,7 +92,7 @@ def restore_object_state(value: Any, state: Any) -> Any:
 
 
 def instance_attributes(value: Any) -> dict[str, Any]:
-    """Return an object's instance attributes, from its `__dict__` and its slots. Local."""
+    """Return an object's instance attributes, from its `__dict__` and its slots."""
     slots = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ())]
     names = [*getattr(value, "__dict__", ()), *(n for n in slots if not n.startswith("__"))]
     return {name: getattr(value, name) for name in names if hasattr(value, name)}

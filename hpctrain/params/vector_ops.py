@@ -1,4 +1,4 @@
-"""Accurate norms and inner products of model-sized vectors. Local, and without a host sync.
+"""Accurate norms and inner products of model-sized vectors. They need no host sync.
 
 On a CPU, torch sums squares sequentially in the vector's dtype, so small terms are lost: for 124
 million normally distributed float32 elements the squared norm is 3 % too small, and for 500 million

@@ -46,7 +46,7 @@ def parse_ranks(text: str) -> range:
 
 
 def find_running_attempt(run: Path) -> int:
-    """Return the number of the attempt that trains this run now. Local.
+    """Return the number of the attempt that trains this run now.
 
     Raises:
         UsageError: There is no run, or it is not running.
@@ -62,7 +62,7 @@ def find_running_attempt(run: Path) -> int:
 
 @contextmanager
 def request_profile(run: Path, attempt: int, steps: int, ranks: range) -> Iterator[ProfileRequest]:
-    """Ask for a profile, and withdraw the request after the block if it was not taken. Local.
+    """Ask for a profile, and withdraw the request after the block if it was not taken.
 
     Raises:
         UsageError: Another request is waiting.
@@ -99,7 +99,7 @@ def request_profile(run: Path, attempt: int, steps: int, ranks: range) -> Iterat
 
 
 def wait_for_answers(run: Path, attempt: int, request: ProfileRequest, timeout_s: float) -> None:
-    """Wait until each requested rank has left a trace or an error. Local.
+    """Wait until each requested rank has left a trace or an error.
 
     Raises:
         BackendError: The job has ended, or the time is over.
@@ -124,7 +124,7 @@ def wait_for_answers(run: Path, attempt: int, request: ProfileRequest, timeout_s
 
 
 def read_error(run: Path, request: ProfileRequest, rank: int) -> str:
-    """Return why a rank that has answered left no trace. Local."""
+    """Return why a rank that has answered left no trace."""
     text = ""
     with suppress(OSError):
         text = read_with_size_limit(request.error_file(run, rank)).decode(errors="replace")

@@ -45,7 +45,7 @@ _UNSAFE_MODULES = (
 
 @contextmanager
 def limit_recording(stop: Callable[[str], None], must_give_way: threading.Event) -> Iterator[None]:
-    """Call `stop` in the main thread, at a safe place, once the block exceeds the limits. Local.
+    """Call `stop` in the main thread, at a safe place, once the block exceeds the limits.
 
     Args:
         stop: Is given the reason, and ends the block.

@@ -70,12 +70,12 @@ class ProfileRequest:
 
 
 def write_request(run: Path, attempt: int, request: ProfileRequest) -> None:
-    """Leave a request for one attempt of a run. Local."""
+    """Leave a request for one attempt of a run."""
     write_atomic(run / REQUEST_FILE, json.dumps({"attempt": attempt, **asdict(request)}).encode())
 
 
 def read_request(run: Path, attempt: int) -> ProfileRequest | None:
-    """Return the waiting request; None if it is missing, damaged or for another attempt. Local."""
+    """Return the waiting request; None if it is missing, damaged or for another attempt."""
     try:
         # Unpacking raises TypeError unless the file holds a JSON object.
         fields = {**json.loads(read_with_size_limit(run / REQUEST_FILE))}

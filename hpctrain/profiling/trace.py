@@ -105,7 +105,7 @@ class Trace:
 
 
 def read_trace(file: Path) -> Trace:
-    """Read a trace that a job has stored. Local.
+    """Read a trace that a job has stored.
 
     Raises:
         DataError: The file is damaged, or is no such trace.

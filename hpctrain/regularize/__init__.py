@@ -45,7 +45,7 @@ def require_fit(regularisers: Sequence[RegularizerConfig], gives: str) -> None:
     A regularizer that adds to the reduced gradient cannot be used if the reduction yields a
     finished parameter update.
 
-    Local, pure.
+    Pure.
 
     Args:
         regularisers: The [[regularizer]] sections.

@@ -36,7 +36,7 @@ class RegularizerTable(KindConfig):
 
     @abstractmethod
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that this section configures, for one model. Local.
+        """Create the regularizer that this section configures, for one model.
 
         Args:
             flat: The model, at its initial parameters.
@@ -65,7 +65,7 @@ class Sam(RegularizerTable):
         return self.form == "average"
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the sharpness-aware minimization regularizer for one model. Local."""
+        """Create the sharpness-aware minimization regularizer for one model."""
         from hpctrain.regularize.sharpness_aware import SharpnessAwarePerturbation
 
         return SharpnessAwarePerturbation(self, flat, replica_seed)
@@ -86,7 +86,7 @@ class Spectral(RegularizerTable):
     """
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that penalizes each layer's largest singular value. Local.
+        """Create the regularizer that penalizes each layer's largest singular value.
 
         `replica_seed` is not used.
         """
@@ -104,7 +104,7 @@ class Wasserstein(RegularizerTable):
     """Weight of the Wasserstein penalty in the loss."""
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that keeps weights near their initial distribution. Local.
+        """Create the regularizer that keeps weights near their initial distribution.
 
         The model's current parameters are the reference of this Wasserstein penalty.
         """
@@ -134,7 +134,7 @@ class Noise(RegularizerTable):
         return True
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the gradient noise regularizer for one model. Local."""
+        """Create the gradient noise regularizer for one model."""
         from hpctrain.regularize.gradient_noise import GradientNoise
 
         return GradientNoise(self, flat, replica_seed)

@@ -43,7 +43,7 @@ _RNG_STREAM = 0x6E6F697365
 
 
 class GradientNoise(Regularizer):
-    """Regularizer that adds Gaussian noise to the all-reduced gradient. Local.
+    """Regularizer that adds Gaussian noise to the all-reduced gradient.
 
     Args:
         config: The [[regularizer]] section.

@@ -20,7 +20,7 @@ from hpctrain.state import State
 
 
 class Regularizer(AcceptsReleasedNames):
-    """Base class of regularizers: no-op hooks that a subclass overrides as needed. Local."""
+    """Base class of regularizers: no-op hooks that a subclass overrides as needed."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
         """Hook to perturb the parameters before the step's gradient is computed, as SAM does.
@@ -57,7 +57,7 @@ class Regularizer(AcceptsReleasedNames):
 
 
 class RegularizerChain:
-    """Applies a run's regularizers in configuration order; the list may be empty. Local.
+    """Applies a run's regularizers in configuration order; the list may be empty.
 
     Args:
         regularizers: Pairs of (kind, regularizer); each kind at most once.

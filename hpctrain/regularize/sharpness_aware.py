@@ -32,7 +32,7 @@ _SEED_STRIDE = 1_000_003
 
 
 class SharpnessAwarePerturbation(Regularizer):
-    """Perturbs the parameters while the gradient is computed, for sharpness-aware training. Local.
+    """Perturbs the parameters while the gradient is computed, for sharpness-aware training.
 
     Args:
         config: The [[regularizer]] section.

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 
 
 class SpectralPenalty(Regularizer):
-    """Regularizer that pulls each weight matrix's largest singular value towards one. Local.
+    """Regularizer that pulls each weight matrix's largest singular value towards one.
 
     Args:
         config: The [[regularizer]] section.
@@ -124,7 +124,7 @@ class SpectralPenalty(Regularizer):
 
 
 def power_iteration_step(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
-    """Run one step of power iteration, updating `u_R` in place unless sigma is 0. Local.
+    """Run one step of power iteration, updating `u_R` in place unless sigma is 0.
 
     Returns:
         sigma, a lower bound on the largest singular value, and the (C,) right vector v.
@@ -141,7 +141,7 @@ def power_iteration_step(w_RC: Tensor, u_R: Tensor) -> tuple[Tensor, Tensor]:
 def spectral_penalty_and_grad(size: Tensor, k: int) -> tuple[Tensor, Tensor]:
     """Return the penalty (size^k - 1)^2 that pulls a singular value to 1, and its derivative.
 
-    It is computed elementwise, for size >= 0. Local, pure.
+    It is computed elementwise, for size >= 0. Pure.
     """
     deviation = size.pow(k) - 1.0
     return deviation.square(), deviation * size.pow(k - 1) * (2 * k)

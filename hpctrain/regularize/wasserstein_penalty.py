@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 
 class WassersteinPenalty(Regularizer):
-    """Regularizer that penalizes each parameter's drift from its initial distribution. Local.
+    """Regularizer that penalizes each parameter's drift from its initial distribution.
 
     Args:
         config: The [[regularizer]] section.
@@ -93,7 +93,7 @@ class WassersteinPenalty(Regularizer):
 
 
 def fast_argsort(values_D: Tensor) -> Tensor:
-    """Return the (D,) int64 indices that sort the values in ascending order. Local, pure."""
+    """Return the (D,) int64 indices that sort the values in ascending order. Pure."""
     if values_D.device.type == "cpu":  # NumPy's sort is vectorized, five times as fast as torch's.
         return torch.from_numpy(np.argsort(values_D.numpy()))
     return values_D.argsort(stable=True)

@@ -32,13 +32,13 @@ class DataDescription:
 
     @classmethod
     def of(cls, data: DataSets) -> DataDescription:
-        """Describe loaded datasets. Local."""
+        """Describe loaded datasets."""
         classes = [*map(str, data.classes)]
         return cls(data.spec, classes, [*data.input_columns], [*data.matched_by_value], data.fields)
 
 
 def write_data_description(folder: Path, data: DataSets) -> None:
-    """Write a run's data_spec.json. Local, on rank 0.
+    """Write a run's data_spec.json. Rank 0 only.
 
     Raises:
         WriteError: The folder cannot be written.
@@ -51,7 +51,7 @@ def write_data_description(folder: Path, data: DataSets) -> None:
 
 
 def read_data_description(folder: Path) -> DataDescription | None:
-    """Read a run's data_spec.json; return None for a run from before release 0.4.0. Local.
+    """Read a run's data_spec.json; return None for a run from before release 0.4.0.
 
     Raises:
         DataError: The file is damaged, or has a newer format.

@@ -27,7 +27,7 @@ ARGV = tuple(sys.argv)
 
 
 def collect_environment_info(topology: Topology, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Collect the software versions, hosts, git state and command line for env.json. Local, rank 0.
+    """Collect the software versions, hosts, git state and command line for env.json. Rank 0 only.
 
     Whatever cannot be determined is null.
 
@@ -60,7 +60,7 @@ def collect_environment_info(topology: Topology, facts: Mapping[str, Any]) -> di
 
 
 def read_dataset_description(path: Path) -> Any:
-    """Return the description of the training data files recorded in an env.json, or None. Local."""
+    """Return the description of the training data files recorded in an env.json, or None."""
     try:
         return json.loads(read_with_size_limit(path))["data"]
     except (OSError, ValueError, KeyError, TypeError, RecursionError):
@@ -68,10 +68,7 @@ def read_dataset_description(path: Path) -> Any:
 
 
 def get_package_versions() -> dict[str, str | None]:
-    """Return the versions of hpctrain, Python and the dependencies; None if not installed.
-
-    Local.
-    """
+    """Return the versions of hpctrain, Python and the dependencies; None if not installed."""
     return {
         "hpctrain": hpctrain.__version__,
         "python": platform.python_version(),
@@ -80,15 +77,12 @@ def get_package_versions() -> dict[str, str | None]:
 
 
 def detect_container(environment: Mapping[str, str]) -> dict[str, str] | None:
-    """Return the Apptainer or Singularity variables that name the image, or None if unset.
-
-    Local.
-    """
+    """Return the Apptainer or Singularity variables that name the image, or None if unset."""
     return {name: environment[name] for name in _CONTAINER_VARIABLES if name in environment} or None
 
 
 def get_git_state(folder: Path) -> dict[str, Any] | None:
-    """Return the commit and dirty flag of the git repository around `folder`, or None. Local."""
+    """Return the commit and dirty flag of the git repository around `folder`, or None."""
     commit = _run_git(folder, "rev-parse", "HEAD")
     changes = _run_git(folder, "status", "--porcelain", "--untracked-files=no")
     if commit is None:
@@ -97,7 +91,7 @@ def get_git_state(folder: Path) -> dict[str, Any] | None:
 
 
 def get_cpu_model() -> str | None:
-    """Return the CPU's model name, or None if the system does not report it. Local."""
+    """Return the CPU's model name, or None if the system does not report it."""
     try:
         lines = Path("/proc/cpuinfo").read_text().splitlines()
     except OSError:

@@ -35,13 +35,13 @@ def add_version_header(config_text: str) -> str:
 
 
 def parse_version_header(config_text: str) -> int | None:
-    """Return the format version in a config.toml's header, or None if it has no header. Local."""
+    """Return the format version in a config.toml's header, or None if it has no header."""
     match = _VERSION_HEADER.match(config_text)
     return int(match[1]) if match else None
 
 
 def _read_format_version(path: Path, name: str) -> object:
-    """Return the format version that a file states, or None if absent or unreadable. Local.
+    """Return the format version that a file states, or None if absent or unreadable.
 
     In a JSON lines file the last line counts, since every attempt appends its own lines.
 
@@ -63,7 +63,7 @@ def _read_format_version(path: Path, name: str) -> object:
 
 
 def check_file_format_version(path: Path, name: str) -> None:
-    """Raise an error if an output file has a format version too new for this hpctrain. Local.
+    """Raise an error if an output file has a format version too new for this hpctrain.
 
     Args:
         path: The file, which may be missing.
@@ -76,7 +76,7 @@ def check_file_format_version(path: Path, name: str) -> None:
 
 
 def check_run_format_versions(folder: Path) -> None:
-    """Raise an error if a training output folder has files from a newer hpctrain. Local.
+    """Raise an error if a training output folder has files from a newer hpctrain.
 
     Call it before changing anything in the folder.
 

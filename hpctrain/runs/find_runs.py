@@ -18,7 +18,7 @@ _MAX_DEPTH = 3
 
 
 def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list[Path]:
-    """Search below `root` for the output folders of training runs, and return them sorted. Local.
+    """Search below `root` for the output folders of training runs, and return them sorted.
 
     A folder counts as one if it contains one of the `markers` files.
 
@@ -41,7 +41,7 @@ def find_run_folders(root: Path, *markers: str, depth: int = _MAX_DEPTH) -> list
 def expand_run_folder_patterns(
     patterns: Iterable[str | os.PathLike[str]],
 ) -> tuple[list[Path], list[Path]]:
-    """Expand paths and glob patterns to the output folders of training runs. Local.
+    """Expand paths and glob patterns to the output folders of training runs.
 
     Only folders with a readable metrics file count as runs.
 
@@ -88,7 +88,7 @@ def _is_readable(file: Path) -> bool:
 
 
 def suggest_nearby_runs(path: Path) -> str:
-    """List existing training runs near a mistyped path, as a hint for an error message. Local.
+    """List existing training runs near a mistyped path, as a hint for an error message.
 
     It names the newest run folders in `path`, its parent or ./runs.
     """
@@ -100,7 +100,7 @@ def suggest_nearby_runs(path: Path) -> str:
 
 
 def unique_run_names(runs: Sequence[Path]) -> list[str]:
-    """Return a short, unique display name for each training run's folder. Local.
+    """Return a short, unique display name for each training run's folder.
 
     It is the folder's name, preceded by as many parent folders as make it unique.
 

@@ -38,12 +38,12 @@ _ADAPTER_NAMES_FILE = "adapter_names.json"
 
 
 def has_hf_config(run_folder: Path) -> bool:
-    """Return True if a run folder holds the config of a Hugging Face model or adapter. Local."""
+    """Return True if a run folder holds the config of a Hugging Face model or adapter."""
     return any((run_folder / PRETRAINED_DIR / name).is_file() for name in _CONFIG_FILES)
 
 
 def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> None:
-    """Save a Hugging Face model's config and preprocessing; do nothing for other models. Local.
+    """Save a Hugging Face model's config and preprocessing; do nothing for other models.
 
     Args:
         run_folder: The run folder to save them in.
@@ -126,7 +126,7 @@ def _save_adapter_config(module: Any, folder: Path) -> None:
 
 
 def export_adapter(run_folder: Path, out: Path) -> None:
-    """Write the run's adapter, if any, from the model.safetensors of an export folder. Local.
+    """Write the run's adapter, if any, from the model.safetensors of an export folder.
 
     Raises:
         OSError: The file cannot be written.
@@ -140,7 +140,7 @@ def export_adapter(run_folder: Path, out: Path) -> None:
 
 
 def copy_hf_files(run_folder: Path, out: Path) -> None:
-    """Copy the run's Hugging Face config and preprocessing, if any, to an export folder. Local.
+    """Copy the run's Hugging Face config and preprocessing, if any, to an export folder.
 
     Raises:
         UsageError: The folder has a config that belongs to something else.

@@ -20,7 +20,7 @@ _activities = [""]
 
 
 def wait_for_io(wait: Callable[[float], bool], activity: str) -> None:
-    """Block until a file operation finishes. Log a warning after 10 s, and fail after 1 h. Local.
+    """Block until a file operation finishes. Log a warning after 10 s, and fail after 1 h.
 
     Args:
         wait: Waits for at most the given seconds, and returns True if the operation has finished.
@@ -41,7 +41,7 @@ def wait_for_io(wait: Callable[[float], bool], activity: str) -> None:
 
 @contextmanager
 def warn_if_slow(activity: str) -> Iterator[None]:
-    """Log "still ACTIVITY" if the enclosed block or decorated function takes over 10 s. Local.
+    """Log "still ACTIVITY" if the enclosed block or decorated function takes over 10 s.
 
     `activity` is a phrase such as "reading the data". Rank 0 also prints the warning; the other
     ranks only log it, so the log of a hanging node shows where it hangs. If the watchdog aborts a
@@ -59,7 +59,7 @@ def warn_if_slow(activity: str) -> Iterator[None]:
 
 
 def current_slow_operation() -> str:
-    """Return the name of the slow operation in progress, for timeout messages. Local.
+    """Return the name of the slow operation in progress, for timeout messages.
 
     This is the description of the most recent open `warn_if_slow` block, or "" if there is none.
     """
@@ -67,7 +67,7 @@ def current_slow_operation() -> str:
 
 
 def make_timed_join(thread: threading.Thread) -> Callable[[float], bool]:
-    """Return a function that joins `thread` with a timeout and reports whether it ended. Local."""
+    """Return a function that joins `thread` with a timeout and reports whether it ended."""
 
     def wait(timeout_s: float) -> bool:
         thread.join(timeout_s)

@@ -16,7 +16,7 @@ _FORMAT = 1
 
 
 def write_last_failure(run: Path, decision: str, traceback: str) -> None:
-    """Record a failure and the job's decision, if the folder holds a run. Local."""
+    """Record a failure and the job's decision, if the folder holds a run."""
     status = read_status(run)
     if status is None:
         return
@@ -31,7 +31,7 @@ def write_last_failure(run: Path, decision: str, traceback: str) -> None:
 
 
 def read_last_failure(run: Path, status: RunStatus) -> tuple[str, str]:
-    """Return the decision and the traceback, or empty texts if a later attempt has begun. Local."""
+    """Return the decision and the traceback, or empty texts if a later attempt has begun."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         content = json.loads(read_with_size_limit(run / _FILE))
         check_format_version(content["format"], _FORMAT, run / _FILE)

@@ -10,7 +10,7 @@ from hpctrain.runs.size_limited_read import read_with_size_limit
 
 
 def drop_legacy_config_defaults(path: Path, text: str, tree: dict[str, Any]) -> None:
-    """Remove outdated default values from a config.toml written by hpctrain 0.1.0. Local.
+    """Remove outdated default values from a config.toml written by hpctrain 0.1.0.
 
     That release wrote every default into a run's config.toml, `dense_backend = "horovod"` among
     them. Its files hold no comment, and the env.json beside them names the release.

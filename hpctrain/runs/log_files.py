@@ -49,7 +49,7 @@ class _WarnOnceFileHandler(logging.FileHandler):
 
 @contextmanager
 def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[logging.Logger]:
-    """Send hpctrain's log, and any exception that ends the block, to this rank's log file. Local.
+    """Send hpctrain's log, and any exception that ends the block, to this rank's log file.
 
     Each rank must be a process of its own.
 

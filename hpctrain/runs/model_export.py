@@ -23,7 +23,7 @@ BEST_MODEL_FILE = "best.safetensors"
 
 
 def export_model(checkpoint: Path, out: Path) -> None:
-    """Write a checkpoint's model as a safetensors file for `module.load_state_dict`. Local.
+    """Write a checkpoint's model as a safetensors file for `module.load_state_dict`.
 
     Replicas and per-rank statistics are averaged, which gives the model that the run's last
     evaluation measured.
@@ -46,7 +46,7 @@ def export_model(checkpoint: Path, out: Path) -> None:
 
 
 def read_model_tensors(checkpoint: Path) -> SavedModel:
-    """Return the model that `export_model` writes, with the same errors. Local."""
+    """Return the model that `export_model` writes, with the same errors."""
     import torch
 
     from hpctrain.params.module_state import FSDP1_KEY, unpack_extra_state
@@ -81,7 +81,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
 
 
 def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
-    """Write a model's tensors to a safetensors file atomically. Local.
+    """Write a model's tensors to a safetensors file atomically.
 
     complex128 is written as pairs of float64, (..., 2), because safetensors has no such type. The
     extra state and the probe (reference outputs) of a `SavedModel` become metadata.

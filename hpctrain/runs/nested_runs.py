@@ -25,7 +25,7 @@ therefore start further trainings.
 def choose_training_folder(
     root: Path, out: str, first: str | None, earlier: Collection[str] = ()
 ) -> Path:
-    """Return the run folder of a training whose `out=` the launcher overrides. Local, on rank 0.
+    """Return the run folder of a training whose `out=` the launcher overrides. Rank 0 only.
 
     Args:
         root: The launcher's run folder, which the first training gets.
@@ -71,7 +71,7 @@ def choose_training_folder(
 
 
 def find_current_training(root: Path) -> Path:
-    """Return the folder of the training that began last: `root` or a subfolder of it. Local."""
+    """Return the folder of the training that began last: `root` or a subfolder of it."""
     recorded = _read_lines(root)
     return root / recorded[1] if len(recorded) == 2 else root
 

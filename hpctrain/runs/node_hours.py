@@ -65,7 +65,7 @@ class JobNodeUsage:
 def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
     """Return the total node-seconds (nodes times wall time) of a training run's launches.
 
-    Launches that overlap within one batch job are counted once. Local, pure.
+    Launches that overlap within one batch job are counted once. Pure.
     """
     total_s = 0.0
     ended_s: dict[str, float] = {}
@@ -78,7 +78,7 @@ def sum_node_seconds(attempts: Iterable[JobNodeUsage]) -> float:
 
 
 def read_used_node_seconds(run: Path) -> float:
-    """Return the node-seconds (nodes times wall time) that a training run has used so far. Local.
+    """Return the node-seconds (nodes times wall time) that a training run has used so far.
 
     The result covers all of its jobs, and is 0 if none has started.
 
@@ -93,7 +93,7 @@ def read_used_node_seconds(run: Path) -> float:
 def current_job_node_usage(
     began_s: float, nodes: int, environment: Mapping[str, str] = os.environ
 ) -> JobNodeUsage:
-    """Return the job id, node count and elapsed time of the job that this process runs in. Local.
+    """Return the job id, node count and elapsed time of the job that this process runs in.
 
     Args:
         began_s: The start of this process, in Unix time.
@@ -141,11 +141,11 @@ class NodeHourMeter:
         self.close()
 
     def request_write(self) -> None:
-        """Make the background thread write the record now. Local."""
+        """Make the background thread write the record now."""
         self._write_due.set()
 
     def close(self) -> None:
-        """Write the record for the last time, and wait at most 5 s for that. Local."""
+        """Write the record for the last time, and wait at most 5 s for that."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -153,7 +153,7 @@ class NodeHourMeter:
         self._thread.join(_FINAL_WRITE_TIMEOUT_S)
 
     def total_node_seconds(self) -> float:
-        """Return the nodes times seconds used so far by all jobs of this training run. Local."""
+        """Return the nodes times seconds used so far by all jobs of this training run."""
         attempts = {claim: usage for claim, (usage, _) in read_attempt_files(self._run).items()}
         attempts[self._claim] = self._current_usage()
         return sum_node_seconds(attempts.values())
@@ -181,7 +181,7 @@ class NodeHourMeter:
 
 
 def read_attempt_files(run: Path) -> dict[int, tuple[JobNodeUsage, object]]:
-    """Read each attempt's usage and its unchecked "times", by the number of its lease. Local.
+    """Read each attempt's usage and its unchecked "times", by the number of its lease.
 
     Damaged files are skipped.
 

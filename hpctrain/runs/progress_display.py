@@ -105,13 +105,13 @@ class ProgressDisplay:
             self._bar.stop()
 
     def print_lines(self, lines: Sequence[str]) -> None:
-        """Print lines of text, such as the startup header, unless the display is off. Local."""
+        """Print lines of text, such as the startup header, unless the display is off."""
         if self._console and self._display != "none":
             for line in lines:
                 self._console.print(line, soft_wrap=True)
 
     def show_metrics(self, line: Line) -> None:
-        """Show a metrics record on the console. Local.
+        """Show a metrics record on the console.
 
         A training step's metrics appear with the next progress update. Evaluations, checkpoints and
         messages are printed at once.
@@ -122,7 +122,7 @@ class ProgressDisplay:
             self.print_lines([escape_to_single_line(format_log_event(line))])
 
     def update(self, step: int, fraction: float) -> None:
-        """Advance the progress bar, or print a progress line if one is due. Local.
+        """Advance the progress bar, or print a progress line if one is due.
 
         Call it after every step, with the completed `fraction` of the run.
         """
@@ -140,7 +140,7 @@ class ProgressDisplay:
             self._line = {"kind": "step"}  # do not repeat these metrics under a later step
 
     def print_summary(self, summary: RunSummary) -> None:
-        """Print the final summary table of the run, even with `progress = "none"`. Local."""
+        """Print the final summary table of the run, even with `progress = "none"`."""
         if self._console is None:
             return
         from rich.table import Table
@@ -164,7 +164,7 @@ class ProgressDisplay:
 def format_progress_line(
     step: int, total_steps: int | None, line: Line, eta_s: float | None
 ) -> str:
-    """Format a progress line: the step, the metrics of the last logged step, and the ETA. Local."""
+    """Format a progress line: the step, the metrics of the last logged step, and the ETA."""
     parts = [f"step {step}" + (f"/{total_steps}" if total_steps else "")]
     for field, pattern in _STEP_FIELDS.items():
         if line.get(field) is not None:
@@ -178,7 +178,7 @@ def format_progress_line(
 
 
 def _format_gradient_noise(line: Line) -> str:
-    """Format the batch size and the gradient noise estimate for a progress line. Local.
+    """Format the batch size and the gradient noise estimate for a progress line.
 
     An example is " | batch 512 | B_S 3.1k [2.2k-4.6k] | ...".
     """
@@ -216,7 +216,7 @@ _STEP_FIELDS = {
 
 
 def format_log_event(line: Line) -> str:
-    """Format an evaluation, checkpoint or note line of metrics.jsonl for the console. Local."""
+    """Format an evaluation, checkpoint or note line of metrics.jsonl for the console."""
     if line["kind"] == "eval":
         custom = line.get("metrics") or {}
         measured = _format_metrics({key: line.get(key) for key in EVAL_METRICS} | custom)
@@ -257,7 +257,7 @@ def _evaluation_summary_rows(results: Mapping[str, float]) -> list[tuple[str, st
 
 
 def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
-    """Return the label and value of each row in the run's final summary table. Local."""
+    """Return the label and value of each row in the run's final summary table."""
     rows = _evaluation_summary_rows(summary.results)
     if summary.best_model:
         rows.append(("best model", summary.best_model))
@@ -286,7 +286,7 @@ def build_summary_rows(summary: RunSummary) -> list[tuple[str, str]]:
 
 
 def format_batch_split(batch_global: int, size: int) -> str:
-    """Format how the batch is split over ranks: "batch_global 1,024 = 8 ranks x 128". Local."""
+    """Format how the batch is split over ranks: "batch_global 1,024 = 8 ranks x 128"."""
     per_rank, remainder = divmod(batch_global, size)
     ranks = f"{size} rank{'s' if size > 1 else ''} x {per_rank:,}"
     return f"batch_global {batch_global:,} = {ranks}" + (f" + {remainder}" if remainder else "")

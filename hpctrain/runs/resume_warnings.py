@@ -34,7 +34,7 @@ CATEGORIES = (
 
 
 def parse_ignored_categories(ignored: Collection[str] | bool) -> set[str]:
-    """Return the categories that `ignore_warnings` names, or raise `UsageError`. Local."""
+    """Return the categories that `ignore_warnings` names, or raise `UsageError`."""
     if isinstance(ignored, bool):
         ignored = CATEGORIES if ignored else ()
     names = {ignored} if isinstance(ignored, str) else set(ignored)
@@ -104,7 +104,7 @@ class ResumeWarnings:
 
 
 def add_resume_warning(folder: Path, category: str, text: str) -> None:
-    """Save a run's warning for `hpctrain status`, unless it is there. Local, rank 0."""
+    """Save a run's warning for `hpctrain status`, unless it is there. Rank 0 only."""
     earlier = read_resume_warnings(folder)
     if (category, text) not in earlier:
         _write_warnings(folder, [*earlier, (category, text)])
@@ -120,7 +120,7 @@ def _write_warnings(folder: Path, warnings: list[tuple[str, str]]) -> None:
 
 
 def read_resume_warnings(folder: Path) -> list[tuple[str, str]]:
-    """Return the saved warnings about state that a training script would lose on resume. Local.
+    """Return the saved warnings about state that a training script would lose on resume.
 
     Each is a (category, text) pair. The list is empty if warnings.json cannot be read.
     """

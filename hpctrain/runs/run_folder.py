@@ -90,11 +90,11 @@ class RunFolder:
         return self.path / "tensorboard"
 
     def rank_log_path(self, rank: int) -> Path:
-        """Return the path of one rank's log file. Local."""
+        """Return the path of one rank's log file."""
         return rank_log_file(self.path, rank)
 
     def write_startup_files(self, config_text: str | None, environment: Mapping[str, Any]) -> None:
-        """Write config.toml and env.json, and set the status to "running". Local, rank 0.
+        """Write config.toml and env.json, and set the status to "running". Rank 0 only.
 
         If `config_text` is None, as for a custom training loop, config.toml is not touched.
 
@@ -116,7 +116,7 @@ class RunFolder:
             raise make_write_error(self.path, error) from None
 
     def write_config(self, text: str) -> None:
-        """Write the resolved configuration to config.toml. Local, rank 0.
+        """Write the resolved configuration to config.toml. Rank 0 only.
 
         A differing file from an earlier attempt is kept, for example as `config.attempt-1.toml`.
 
@@ -129,7 +129,7 @@ class RunFolder:
             raise make_write_error(self.config, error) from None
 
     def update_status(self, step: int, samples: int, epoch: float, at_once: bool = False) -> None:
-        """Write the current progress to status.json, at most every 5 s. Local, rank 0.
+        """Write the current progress to status.json, at most every 5 s. Rank 0 only.
 
         A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
@@ -141,7 +141,7 @@ class RunFolder:
     def write_final_status(
         self, state: FinalState, step: int, samples: int, epoch: float, exit_code: int
     ) -> None:
-        """Write the run's final state and exit code to status.json. Local, rank 0.
+        """Write the run's final state and exit code to status.json. Rank 0 only.
 
         A full disk is logged. If another rank has aborted the job and recorded its failure, that
         status is kept, because a failure on rank 0 is then only a consequence.
@@ -153,7 +153,7 @@ class RunFolder:
         self._queue_status_write(self._make_status(state, step, samples, epoch, exit_code))
 
     def record_abort(self, rank: int, exit_code: int) -> None:
-        """Mark the run as failed in status.json before a rank other than 0 aborts the job. Local.
+        """Mark the run as failed in status.json before a rank other than 0 aborts the job.
 
         The aborting rank calls this, because rank 0 will be killed before it can write.
         """
@@ -167,7 +167,7 @@ class RunFolder:
             self._write_latest_status()
 
     def revoke_completion(self, exit_code: int) -> None:
-        """Mark a complete run as failed, because its script has failed afterward. Local, rank 0."""
+        """Mark a complete run as failed, because its script has failed afterward. Rank 0 only."""
         status = read_status(self.path)
         # The run folder's lock has been released, so another job may have begun meanwhile.
         if status and status.state == "complete" and status.attempt == self.attempt:
@@ -227,7 +227,7 @@ def _caused_lost_process(exit_code: int, status: RunStatus) -> bool:
 
 
 def relative_to_cwd(path: Path) -> Path:
-    """Return a path below the working directory as a relative one, others unchanged. Local."""
+    """Return a path below the working directory as a relative one, others unchanged."""
     try:
         return path.relative_to(Path.cwd())
     except (ValueError, OSError):
@@ -235,12 +235,12 @@ def relative_to_cwd(path: Path) -> Path:
 
 
 def rank_log_file(path: Path, rank: int) -> Path:
-    """Return the path of one rank's log file in the run folder `path`. Local."""
+    """Return the path of one rank's log file in the run folder `path`."""
     return path / "logs" / f"rank-{rank:05d}.log"
 
 
 def make_write_error(path: Path, error: OSError) -> WriteError:
-    """Turn an OSError from writing to the output folder into a `WriteError` with advice. Local."""
+    """Turn an OSError from writing to the output folder into a `WriteError` with advice."""
     where = error.filename or path
     return write_error_class(error.errno)(
         f"cannot write {where}: {format_os_error(error)}. Free space, correct the permissions, or "

@@ -33,7 +33,7 @@ _Row = tuple[float, tuple[str, ...]]
 
 
 def format_run_table(root: Path) -> str:
-    """Format the table of training runs that `hpctrain status` prints for a folder. Local.
+    """Format the table of training runs that `hpctrain status` prints for a folder.
 
     It lists the runs below the folder and new runs whose job is still queued, newest first.
 

@@ -16,7 +16,7 @@ _HASH_LENGTH = 6
 
 
 def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
-    """Derive an ASCII run name from any text, such as the stem of the configuration file. Local.
+    """Derive an ASCII run name from any text, such as the stem of the configuration file.
 
     A name that had to change much ends in a hash of the whole text, so that different texts make
     different folders. Both Unicode forms of an accent give the same name, except where `runs`

@@ -11,7 +11,7 @@ from hpctrain.units import parse_duration_arg
 
 
 class RunOptions:
-    """Validates and holds the arguments of `hpctrain.track` that all entry points share. Local.
+    """Validates and holds the arguments of `hpctrain.track` that all entry points share.
 
     Raises:
         UsageError: One of them is wrong.

@@ -40,7 +40,7 @@ class SavedModel(dict[str, Tensor]):
 
     @classmethod
     def of(cls, module: nn.Module, spec: Spec) -> SavedModel:
-        """Copy the state of a module in eval mode, and record its probe. Local."""
+        """Copy the state of a module in eval mode, and record its probe."""
         state = unwrapped_state_dict(module)
         saved = cls({n: _copy_to_host(t) for n, t in state.items() if isinstance(t, Tensor)})
         if extra := {name: value for name, value in state.items() if name not in saved}:
@@ -52,7 +52,7 @@ class SavedModel(dict[str, Tensor]):
 
     @classmethod
     def read(cls, file: Path) -> SavedModel:
-        """Read a model file. Those from before release 0.5.0 hold only tensors. Local.
+        """Read a model file. Those from before release 0.5.0 hold only tensors.
 
         Raises:
             DataError: The file is missing or damaged.
@@ -72,7 +72,7 @@ class SavedModel(dict[str, Tensor]):
         return saved
 
     def encode_metadata(self) -> dict[str, str]:
-        """Return the extra state and the probe as metadata of a safetensors file. Local."""
+        """Return the extra state and the probe as metadata of a safetensors file."""
         content: dict[str, Any] = {"probe": asdict(self.probe)} if self.probe else {}
         if self.extra_text:
             tensors = {str(n): t.contiguous().clone() for n, t in enumerate(self.extra_tensors)}
@@ -89,7 +89,7 @@ class SavedModel(dict[str, Tensor]):
         return {_METADATA_KEY: json.dumps(content)} if content else {}
 
     def unpack_extra_state(self, current: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Return the entries of `state_dict()` that are not tensors. Local.
+        """Return the entries of `state_dict()` that are not tensors.
 
         Saved objects are restored into the matching objects of the state dict `current`.
         """

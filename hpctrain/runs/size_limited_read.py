@@ -24,7 +24,7 @@ class OversizedOrSpecialFileError(OSError, DataError):
 
 
 def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
-    """Open a regular file for reading, without waiting for a device or a named pipe. Local.
+    """Open a regular file for reading, without waiting for a device or a named pipe.
 
     Args:
         path: The file.
@@ -47,7 +47,7 @@ def open_regular_file(path: Path, *, pipe: bool = False) -> BinaryIO:
 
 
 def read_lines(file: BinaryIO) -> Iterator[bytes]:
-    """Yield the remaining lines of an open file. Local.
+    """Yield the remaining lines of an open file.
 
     Raises:
         OversizedOrSpecialFileError: A line is too long.
@@ -58,7 +58,7 @@ def read_lines(file: BinaryIO) -> Iterator[bytes]:
 
 
 def check_line_length(file: BinaryIO, n_bytes: int) -> None:
-    """Raise `OversizedOrSpecialFileError` if a line of `n_bytes` is too long. Local."""
+    """Raise `OversizedOrSpecialFileError` if a line of `n_bytes` is too long."""
     if n_bytes > MAX_JSON_BYTES:
         raise OversizedOrSpecialFileError(
             f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so "
@@ -69,7 +69,7 @@ def check_line_length(file: BinaryIO, n_bytes: int) -> None:
 def read_with_size_limit(
     path: Path, max_bytes: int = MAX_JSON_BYTES, *, pipe: bool = False
 ) -> bytes:
-    """Read a whole file of at most `max_bytes`. Local. `pipe` is as for `open_regular_file`.
+    """Read a whole file of at most `max_bytes`. `pipe` is as for `open_regular_file`.
 
     Raises:
         OversizedOrSpecialFileError: The file is larger, is not a regular file, or is an empty pipe.

@@ -15,7 +15,7 @@ _FORMAT = 1
 
 
 def record_stall(run: Path, place: str) -> bool:
-    """Add a stall's step and lines of code to the run folder; return False if it is known. Local.
+    """Add a stall's step and lines of code to the run folder; return False if it is known.
 
     All stalls are kept. If only the last one were, two long calls between two checkpoints would
     overwrite each other's record, and each would look new on every attempt.

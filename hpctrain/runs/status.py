@@ -56,7 +56,7 @@ class RunStatus:
     """With `--checkpoints`, the path of the program's newest checkpoint, or "" if it has none."""
 
     def to_json(self) -> str:
-        """Serialize the status as JSON, adding the update time as an ISO 8601 string. Local."""
+        """Serialize the status as JSON, adding the update time as an ISO 8601 string."""
         updated = datetime.fromtimestamp(self.updated_s, timezone.utc).isoformat(timespec="seconds")
         content = {**asdict(self), "updated": updated}
         if self.own_checkpoint is None:
@@ -73,7 +73,7 @@ def _status_adapter() -> TypeAdapter[RunStatus]:
 
 
 def read_status(path: Path) -> RunStatus | None:
-    """Read a run folder's status.json; return None if it is missing or damaged. Local.
+    """Read a run folder's status.json; return None if it is missing or damaged.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote it.
@@ -88,7 +88,7 @@ def read_status(path: Path) -> RunStatus | None:
 
 
 def describe_status_errors(content: Mapping[str, Any]) -> str:
-    """Describe the missing or wrongly typed fields of a status.json; "" if it is valid. Local."""
+    """Describe the missing or wrongly typed fields of a status.json; "" if it is valid."""
     from pydantic import ValidationError
 
     try:
@@ -100,7 +100,7 @@ def describe_status_errors(content: Mapping[str, Any]) -> str:
 
 
 def is_running(status: RunStatus) -> bool | None:
-    """Return whether the run's process is alive, or None if this host cannot check that. Local."""
+    """Return whether the run's process is alive, or None if this host cannot check that."""
     if status.state != "running":
         return False
     if status.host != socket.gethostname() or not Path("/proc/self/stat").exists():
@@ -110,7 +110,7 @@ def is_running(status: RunStatus) -> bool | None:
 
 
 def get_process_identity(environment: Mapping[str, str] = os.environ) -> dict[str, Any]:
-    """Return the status.json fields that identify this process: pid, start, host and job. Local."""
+    """Return the status.json fields that identify this process: pid, start, host and job."""
     return {
         "pid": os.getpid(),
         "pid_start": get_process_start_ticks(os.getpid()),
@@ -120,12 +120,12 @@ def get_process_identity(environment: Mapping[str, str] = os.environ) -> dict[st
 
 
 def get_job_id(environment: Mapping[str, str] = os.environ) -> str | None:
-    """Return the id of the SLURM or PBS job that this process runs in, or None. Local."""
+    """Return the id of the SLURM or PBS job that this process runs in, or None."""
     return environment.get("SLURM_JOB_ID") or environment.get("PBS_JOBID")
 
 
 def get_job_number() -> str:
-    """Return the number of this process's job or job array; "" outside a job. Local."""
+    """Return the number of this process's job or job array; "" outside a job."""
     job_ids = filter(None, map(os.environ.get, _JOB_ID_VARIABLES))
     return parse_job_number(next(job_ids, ""))
 
@@ -136,7 +136,7 @@ def parse_job_number(job_id: str) -> str:
 
 
 def get_process_start_ticks(pid: int) -> int | None:
-    """Return a process's start time in clock ticks since boot, or None if it has exited. Local."""
+    """Return a process's start time in clock ticks since boot, or None if it has exited."""
     try:
         fields_after_name = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
         state = fields_after_name[0]

@@ -57,7 +57,7 @@ _MAX_METRICS = 20
 
 
 def format_status(path: Path) -> str:
-    """Format a run's state, progress, metrics and checkpoints for `hpctrain status`. Local.
+    """Format a run's state, progress, metrics and checkpoints for `hpctrain status`.
 
     Raises:
         UsageError: There is no run at `path`. The message suggests runs nearby.
@@ -135,20 +135,20 @@ def _wrap_to_terminal(text: str, indent: int) -> str:
 
 
 def read_last_step(path: Path) -> int:
-    """Return the last step that a run's status or metrics log reports, or 0. Local."""
+    """Return the last step that a run's status or metrics log reports, or 0."""
     status = read_status(path)
     line = read_last_metrics_record(path / "metrics.jsonl", "step")
     return max(status.step if status else 0, line["step"] if line else 0)
 
 
 def read_last_evaluation(path: Path) -> dict[str, float]:
-    """Return the built-in metrics, such as `loss`, of a run's last evaluation. Local."""
+    """Return the built-in metrics, such as `loss`, of a run's last evaluation."""
     line = read_last_metrics_record(path / "metrics.jsonl", "eval") or {}
     return {name: line[name] for name in EVAL_METRICS if line.get(name) is not None}
 
 
 def request_stop(path: Path, *, force: bool = False) -> str:
-    """Create the STOP file, which makes a run write a checkpoint and exit with code 75. Local.
+    """Create the STOP file, which makes a run write a checkpoint and exit with code 75.
 
     With `force`, the run exits at once, without the checkpoint.
 
@@ -180,7 +180,7 @@ def request_stop(path: Path, *, force: bool = False) -> str:
 
 
 def tail_log(path: Path, rank: int = 0, lines: int = 40) -> str:
-    """Return the last lines of one rank's log file. Local.
+    """Return the last lines of one rank's log file.
 
     Raises:
         UsageError: There is no run, or that rank has no log. The message lists the ranks that do.
@@ -355,7 +355,7 @@ def _format_metrics(line: Line) -> list[str]:
 def read_last_metrics_record(
     path: Path, kind: str, up_to: float = math.inf, *, word: str = ""
 ) -> Line | None:
-    """Return the newest record of a kind, such as "step" or "eval", in metrics.jsonl. Local.
+    """Return the newest record of a kind, such as "step" or "eval", in metrics.jsonl.
 
     Returns None if there is none.
 
@@ -376,7 +376,7 @@ def read_last_metrics_record(
 
 
 def format_age(then_s: float) -> str:
-    """Format the time elapsed since a Unix timestamp, such as "5 min". Local."""
+    """Format the time elapsed since a Unix timestamp, such as "5 min"."""
     seconds = max(time.time() - then_s, 0.0)
     for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:

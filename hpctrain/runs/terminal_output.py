@@ -63,7 +63,7 @@ def choose_progress_display(
 ) -> DisplayMode:
     """Decide whether training progress is shown as a live bar, as plain lines or not at all.
 
-    The mode "auto" gives a bar on an interactive terminal and plain lines otherwise. Local.
+    The mode "auto" gives a bar on an interactive terminal and plain lines otherwise.
     """
     if mode != "auto":
         return mode
@@ -73,7 +73,7 @@ def choose_progress_display(
 
 
 def find_terminal(launched: bool, proc: Path = Path("/proc")) -> TerminalInfo | None:
-    """Return the terminal that stdout and stderr both go to, or None if there is none. Local.
+    """Return the terminal that stdout and stderr both go to, or None if there is none.
 
     Args:
         launched: True if an MPI launcher started this process; its streams are checked then.
@@ -98,7 +98,7 @@ def make_console(
     environment: Mapping[str, str],
     stream: TextIO | None = None,
 ) -> Console:
-    """Create a rich console on stdout with explicit width, colors and encoding. Local.
+    """Create a rich console on stdout with explicit width, colors and encoding.
 
     The width is COLUMNS, else the terminal's, else 120. Colors and cursor movements are used only
     with a bar, and no colors under NO_COLOR. Output is ASCII if the locale is not UTF-8.
@@ -126,7 +126,7 @@ def make_console(
 
 
 def is_utf8_locale(environment: Mapping[str, str]) -> bool:
-    """Return True if the locale in the environment uses UTF-8. Local.
+    """Return True if the locale in the environment uses UTF-8.
 
     Python itself sets LC_CTYPE=C.UTF-8 under a POSIX locale (PEP 538), which says nothing about
     the terminal; that value counts only if LANG agrees.

@@ -12,7 +12,7 @@ _FORMULA_START = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
 
 
 def escape_to_single_line(text: object) -> str:
-    """Escape line breaks, tabs and control characters, so that text prints on one line. Local.
+    """Escape line breaks, tabs and control characters, so that text prints on one line.
 
     They are shown as symbols, such as ^J for a line break.
     """
@@ -20,7 +20,7 @@ def escape_to_single_line(text: object) -> str:
 
 
 def escape_csv_cell(text: str) -> str:
-    """Escape a CSV cell so that a spreadsheet does not run it as a formula. Local.
+    """Escape a CSV cell so that a spreadsheet does not run it as a formula.
 
     For example, `=1+1` becomes `'=1+1`.
     """

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
-    """Return the (size, size) doubly stochastic float64 mixing matrix of a gossip graph. Local.
+    """Return the (size, size) doubly stochastic float64 mixing matrix of a gossip graph.
 
     Args:
         graph: Name of the communication graph.
@@ -59,7 +59,7 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
 
 
 def check_mixing_matrix(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
-    """Check that a mixing matrix is doubly stochastic, so that it preserves the mean. Local.
+    """Check that a mixing matrix is doubly stochastic, so that it preserves the mean.
 
     Raises:
         ValueError: not square, a negative entry, or a row or column that does not sum to 1.

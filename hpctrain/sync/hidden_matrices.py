@@ -26,7 +26,7 @@ class MatrixRange:
 
 
 def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> list[MatrixRange]:
-    """Return the real parameters with several rows and columns, other than embeddings. Local.
+    """Return the real parameters with several rows and columns, other than embeddings.
 
     A convolution's weight is a matrix with one row for each output channel.
 

@@ -50,7 +50,7 @@ class _SampledRound:
 
 
 class OptimizerGuard:
-    """Updates the optimizers' copies of the weights in a round, and checks the next step. Local.
+    """Updates the optimizers' copies of the weights in a round, and checks the next step.
 
     The optimizers of `torch.optim` need no check, and cost no tensor operation. For any other, the
     step after each of the first rounds copies a few elements, without waiting for the GPU.

@@ -39,7 +39,7 @@ class SlowMo(Table):
     """
 
     def step(self, start_P: Tensor, mean_P: Tensor, slow_P: Tensor, lr_inner: float) -> None:
-        """Apply one SlowMo outer step in place; all replicas compute the same result. Local.
+        """Apply one SlowMo outer step in place; all replicas compute the same result.
 
         Args:
             start_P: (P,) parameters at the start of the round; overwritten with the new ones.
@@ -64,7 +64,7 @@ class Nesterov(Table):
     """Momentum coefficient of the outer optimizer."""
 
     def step(self, start_P: Tensor, mean_P: Tensor, slow_P: Tensor, lr_inner: float) -> None:
-        """Apply one Nesterov outer step in place; all replicas compute the same result. Local.
+        """Apply one Nesterov outer step in place; all replicas compute the same result.
 
         Args:
             start_P: (P,) parameters at the start of the round; overwritten with the new ones.

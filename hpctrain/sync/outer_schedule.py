@@ -29,7 +29,7 @@ _MAX_MOMENTUM = 0.9999
 
 
 def next_period(step: float, lr: float, lr_peak: float) -> int:
-    """Return the number of steps of the round that follows `step`. Local, pure."""
+    """Return the number of steps of the round that follows `step`. Pure."""
     # A learning rate of 0 can only rise, so it must not start a long round.
     fall = lr_peak / lr if lr > 0.0 else 1.0
     period = min(PERIOD_AT_PEAK * fall, step / 10, LONGEST_PERIOD)
@@ -37,12 +37,12 @@ def next_period(step: float, lr: float, lr_peak: float) -> int:
 
 
 def outer_lr(diversity: float) -> float:
-    """Return the outer learning rate for the diversity of a round's changes. Local, pure."""
+    """Return the outer learning rate for the diversity of a round's changes. Pure."""
     return 1.0 + math.sqrt(diversity) / 2
 
 
 def drift(cosine: float, beta: float, steps: float, previous_steps: float) -> float:
-    """Return the part of the cosine between two rounds that momentum does not explain. Local, pure.
+    """Return the part of the cosine between two rounds that momentum does not explain. Pure.
 
     Args:
         cosine: The cosine between the mean changes of this round and the previous one.
@@ -61,7 +61,7 @@ def drift(cosine: float, beta: float, steps: float, previous_steps: float) -> fl
 
 
 def largest_momentum(groups: Iterable[Mapping[str, Any]]) -> float:
-    """Return the largest momentum coefficient in the settings of parameter groups, or 0. Local.
+    """Return the largest momentum coefficient in the settings of parameter groups, or 0.
 
     With a smaller coefficient, `drift` would mistake some groups' momentum for steady progress, and
     enlarge the outer step.

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def check_rule_order(rules: Sequence[RuleTable]) -> None:
-    """Check that each inner rule with a center is followed only by suitable outer rules. Local.
+    """Check that each inner rule with a center is followed only by suitable outer rules.
 
     Raises:
         ValueError: the rules cannot be nested in this order; the message says what is allowed.
@@ -46,7 +46,7 @@ def check_rule_order(rules: Sequence[RuleTable]) -> None:
 
 
 def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[int]]) -> None:
-    """Check that no outer rule splits a group of an inner rule that has a center. Local.
+    """Check that no outer rule splits a group of an inner rule that has a center.
 
     Args:
         rules: The rules, innermost first.
@@ -71,7 +71,7 @@ def check_groups_nested(rules: Sequence[RuleTable], groups: Sequence[Sequence[in
 
 
 def scopes_in_use(methods: Iterable[ExchangeConfig | RuleTable]) -> set[str]:
-    """Return the names of the groups of ranks within which these methods communicate. Local."""
+    """Return the names of the groups of ranks within which these methods communicate."""
     scopes: set[str] = set()
     for method in methods:
         scopes.add(method.scope)

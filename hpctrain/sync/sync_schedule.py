@@ -43,7 +43,7 @@ class ElapsedStepsAndTime:
     """Seconds since this launch of the run started, from the latest control all-reduce."""
 
     def progress_in_unit(self, unit: Unit) -> float:
-        """Return the progress in local steps, mean steps or seconds, as `unit` selects. Local."""
+        """Return the progress in local steps, mean steps or seconds, as `unit` selects."""
         return {"steps": self.step, "total_steps": self.total_steps, "seconds": self.seconds}[unit]
 
 
@@ -63,20 +63,20 @@ class PeriodicSyncTimer:
         self._last_sync = 0.0
 
     def is_due(self, now: ElapsedStepsAndTime) -> bool:
-        """Return True if a full period has passed since the replicas last synchronized. Local."""
+        """Return True if a full period has passed since the replicas last synchronized."""
         since_last_sync = now.progress_in_unit(self._unit) - self._last_sync
         return since_last_sync >= self._period(now.epoch)
 
     def mark_synced(self, now: ElapsedStepsAndTime) -> None:
-        """Record that the replicas have just synchronized. Local."""
+        """Record that the replicas have just synchronized."""
         self._last_sync = now.progress_in_unit(self._unit)
 
     def checkpoint_counters(self) -> dict[str, Counter]:
-        """Return when the replicas last synchronized, and in which unit, to checkpoint. Local."""
+        """Return when the replicas last synchronized, and in which unit, to checkpoint."""
         return {_LAST_SYNC_KEY: self._last_sync, "unit": self._unit}
 
     def load_checkpoint_counters(self, counters: Mapping[str, Counter]) -> None:
-        """Restore from a checkpoint when the replicas last synchronized parameters. Local.
+        """Restore from a checkpoint when the replicas last synchronized parameters.
 
         Seconds count from the start of each launch. If the unit changed or the rule is new, the
         replicas synchronize at once.

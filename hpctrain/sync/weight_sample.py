@@ -47,7 +47,7 @@ class _Selection:
 
 
 class WeightSample:
-    """Keeps a copy of S evenly spaced elements of the parameters, on their device. Local.
+    """Keeps a copy of S evenly spaced elements of the parameters, on their device.
 
     A position is an index into `parameters`. The host waits for the device only when a tuple of
     positions is used for the first time.

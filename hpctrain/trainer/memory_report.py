@@ -21,7 +21,7 @@ _MAX_QUOTED_CHARACTERS = 200
 def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
     """Return this rank's memory use in bytes for parameters, gradients, optimizer state and more.
 
-    It counts the tensors that stay allocated between two training steps, so no activations. Local.
+    It counts the tensors that stay allocated between two training steps, so no activations.
     """
     states = ctx.state_dict()
     vector_bytes = ctx.flat.params_P.nbytes
@@ -39,7 +39,7 @@ def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
 
 
 def peak_memory_bytes(device: torch.device) -> int:
-    """Return the peak memory use of the GPU, or of this process on a CPU, in bytes. Local."""
+    """Return the peak memory use of the GPU, or of this process on a CPU, in bytes."""
     if device.type == "cuda":
         return torch.cuda.max_memory_allocated(device)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024  # Linux reports KiB
@@ -48,7 +48,7 @@ def peak_memory_bytes(device: torch.device) -> int:
 def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list[str]:
     """Return lines that break down the peak memory of a rank, with advice if it is tight.
 
-    Call it after a step. Local.
+    Call it after a step.
 
     Args:
         ctx: The run's components.
@@ -84,7 +84,7 @@ def format_memory_report(ctx: TrainingContext, ranks: int | None = None) -> list
 def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
     """Suggest configuration changes that would reduce memory use, such as smaller micro-batches.
 
-    The changes that cost least come first. Local.
+    The changes that cost least come first.
     """
     run = ctx.config
     settings = []
@@ -105,7 +105,7 @@ def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
 
 @contextmanager
 def explain_out_of_memory(comm: Communicator, ctx: TrainingContext | None = None) -> Iterator[None]:
-    """Turn an out-of-memory error inside the block into one that says what to change. Local.
+    """Turn an out-of-memory error inside the block into one that says what to change.
 
     Without `ctx` the error is taken to have occurred while the run was being built.
 

@@ -34,7 +34,7 @@ from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 
 def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
-    """Create the progress bar or plain-text display of the run. Local, on rank 0."""
+    """Create the progress bar or plain-text display of the run. Rank 0 only."""
     record = ctx.config.record
     launched = detect_launcher_from_env().family != "none"
     terminal = find_terminal(launched)
@@ -53,7 +53,7 @@ def log_run_start(
 ) -> None:
     """Start logging, print the startup summary, and save the configuration and environment.
 
-    Local, on rank 0.
+    Rank 0 only.
 
     A resumed run writes its settings once it has made a step with them. A complete run that has
     nothing left to train changes no file.
@@ -138,7 +138,7 @@ def _describe_changed_data(trainer: Trainer) -> list[str]:
 
 
 def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
-    """Return a message for each data file that was written to while this job trained. Local.
+    """Return a message for each data file that was written to while this job trained.
 
     `env_file` is the env.json that the job wrote at its start.
     """

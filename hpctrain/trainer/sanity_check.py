@@ -22,7 +22,7 @@ def run_validation_sanity_check(
 ) -> None:
     """Run the model on one or two small validation batches, to find mistakes before training.
 
-    The model's buffers and the RNG state stay unchanged. Local.
+    The model's buffers and the RNG state stay unchanged.
 
     Raises:
         ConfigError: Batch normalization would get a single sample, or [evaluate] names a metric
@@ -55,7 +55,7 @@ def run_validation_sanity_check(
 
 
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:
-    """Raise ConfigError if batch normalization would get a batch of a single sample. Local."""
+    """Raise ConfigError if batch normalization would get a batch of a single sample."""
     batch = ctx.config.batch
     if ctx.loader.avoids_batches_of_one and batch.micro_batch == 1:
         raise ConfigError(

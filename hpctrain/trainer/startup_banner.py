@@ -41,7 +41,7 @@ many samples per class on average.
 def describe_learning_task(data: DataSets) -> str:
     """Describe the learning task in one line for the startup summary: "3 classes: cat, dog, owl".
 
-    This lets the user notice wrongly loaded data. Local.
+    This lets the user notice wrongly loaded data.
     """
     spec = data.spec
     text = {
@@ -91,7 +91,7 @@ def format_startup_summary(
 ) -> list[str]:
     """Return the summary printed when training starts: ranks, data, model, batch size and more.
 
-    Each list item is one line. Local.
+    Each list item is one line.
     """
     run = loaded.run
     data = ctx.data

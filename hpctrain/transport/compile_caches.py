@@ -32,7 +32,7 @@ them, because Hugging Face, torch.hub and others keep downloaded models and data
 
 
 def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -> None:
-    """Move the compile caches of torch and others to a directory private to this user. Local.
+    """Move the compile caches of torch and others to a directory private to this user.
 
     This sets environment variables such as TORCHINDUCTOR_CACHE_DIR.
 
@@ -51,7 +51,7 @@ def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -
 
 
 def private_cache_dir(environ: Mapping[str, str]) -> Path:
-    """Create or reuse this user's directory for compiled code on this node, and return it. Local.
+    """Create or reuse this user's directory for compiled code on this node, and return it.
 
     Raises:
         OSError: The disk is full, or has no private directories.

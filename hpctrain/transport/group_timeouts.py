@@ -14,7 +14,7 @@ _GLOO_DEFAULT_S = 1800.0
 
 
 def chosen_timeout_s() -> float | None:
-    """Return the default process group's timeout if the user has set one, else None. Local."""
+    """Return the default process group's timeout if the user has set one, else None."""
     # A timeout that equals a default of torch is taken as not set by the user.
     timeouts_s = _default_group_timeouts_s()
     # Lightning and Hugging Face's Trainer pass Gloo's default timeout to NCCL too.
@@ -25,7 +25,7 @@ def chosen_timeout_s() -> float | None:
 
 
 def torch_timeout_s() -> float:
-    """Return the timeout that PyTorch applies, or would apply with a process group. Local."""
+    """Return the timeout that PyTorch applies, or would apply with a process group."""
     without_group_s = _NCCL_DEFAULT_S if torch.cuda.is_initialized() else _GLOO_DEFAULT_S
     return max(_default_group_timeouts_s(), default=without_group_s)
 

@@ -79,7 +79,7 @@ class LauncherInfo:
 
 
 def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> LauncherInfo:
-    """Detect the launcher, rank and world size from the environment, without loading MPI. Local."""
+    """Detect the launcher, rank and world size from the environment, without loading MPI."""
     env = os.environ if environ is None else environ
     in_job = any(name in env for name in _JOB_ID_ENVS)
     for row in _LAUNCHERS:
@@ -108,7 +108,7 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
 def detect_torch_launcher(
     environ: Mapping[str, str] | None = None,
 ) -> Literal["hpctrain run --ddp", "torchrun"] | None:
-    """Return the launcher that set RANK and MASTER_ADDR for torch.distributed, or None. Local.
+    """Return the launcher that set RANK and MASTER_ADDR for torch.distributed, or None.
 
     `accelerate launch` calls torchrun where there are several GPUs, and counts as that.
     """
@@ -119,7 +119,7 @@ def detect_torch_launcher(
 
 
 def check_launcher_matches_mpi(launch: LauncherInfo, mpi_size: int, library: str) -> None:
-    """Check that MPI sees more than one rank if the launcher started several processes. Local.
+    """Check that MPI sees more than one rank if the launcher started several processes.
 
     Without this check, N trainers would each act as rank 0 and overwrite one run directory.
 

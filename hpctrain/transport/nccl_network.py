@@ -24,12 +24,12 @@ _network = ""
 
 
 def get_nccl_network_name() -> str:
-    """Return the network that NCCL uses, such as "TCP" or "IB", or "" if it is unknown. Local."""
+    """Return the network that NCCL uses, such as "TCP" or "IB", or "" if it is unknown."""
     return _network
 
 
 def describe_internode_network(n_nodes: int) -> str:
-    """Return a phrase for log messages that names the network NCCL uses between nodes. Local.
+    """Return a phrase for log messages that names the network NCCL uses between nodes.
 
     It is ", between nodes over NETWORK", or "" for a single node or an unknown network.
     """
@@ -38,7 +38,7 @@ def describe_internode_network(n_nodes: int) -> str:
 
 @contextmanager
 def detect_network_from_nccl_log() -> Iterator[None]:
-    """Detect NCCL's network from the log of its first collective, made inside this block. Local.
+    """Detect NCCL's network from the log of its first collective, made inside this block.
 
     If the user has enabled NCCL's log (NCCL_DEBUG), it is left alone and nothing is detected.
     """

@@ -18,7 +18,7 @@ _DOMAINS = Path("/sys/devices/system/node")
 
 
 def current_numa_domain(cores: set[int] | None = None, domains: Path = _DOMAINS) -> int | None:
-    """Return the NUMA domain that contains all cores this process may use, or None. Local.
+    """Return the NUMA domain that contains all cores this process may use, or None.
 
     Args:
         cores: Core numbers; by default this process's CPU affinity.
@@ -32,7 +32,7 @@ def current_numa_domain(cores: set[int] | None = None, domains: Path = _DOMAINS)
 
 
 def group_ranks_by_numa(domains: Sequence[int | None], topology: Topology) -> tuple[int, ...]:
-    """Return each rank's group number, with one group per NUMA domain of each node. Local.
+    """Return each rank's group number, with one group per NUMA domain of each node.
 
     Args:
         domains: The NUMA domain of every rank.
@@ -52,7 +52,7 @@ def group_ranks_by_numa(domains: Sequence[int | None], topology: Topology) -> tu
 
 
 def parse_cpu_list(text: str) -> set[int]:
-    """Parse a Linux CPU list such as "0-3,8" into core numbers, ignoring invalid parts. Local."""
+    """Parse a Linux CPU list such as "0-3,8" into core numbers, ignoring invalid parts."""
     cores: set[int] = set()
     for part in text.strip().split(","):
         if match := re.fullmatch(r"(\d{1,5})(?:-(\d{1,5}))?", part):

@@ -12,12 +12,12 @@ _HIGHEST_LIMIT = 1 << 20
 
 
 def estimate_open_files(ranks: int, nodes: int) -> int:
-    """Return the least number of files that rank 0 needs: a socket per rank and node. Local."""
+    """Return the least number of files that rank 0 needs: a socket per rank and node."""
     return ranks + nodes + _OTHER_FILES
 
 
 def raise_open_file_limit() -> int:
-    """Raise the soft limit on open files to the hard limit, and return the new limit. Local.
+    """Raise the soft limit on open files to the hard limit, and return the new limit.
 
     Child processes inherit it.
     """

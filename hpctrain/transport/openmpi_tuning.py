@@ -94,7 +94,7 @@ def coll_tuned_rules_file(*, always: bool = False) -> str:
     """Return the text of an Open MPI rules file that selects the ring for large all-reduces.
 
     It is for the `coll/tuned` component of Open MPI 4.x and 5.0, where algorithm 4 is the ring and
-    0 leaves the choice to the library. With `always`, the number of ranks does not matter. Local.
+    0 leaves the choice to the library. With `always`, the number of ranks does not matter.
     """
     thresholds = _ring_thresholds(always=always)
     lines = [
@@ -115,7 +115,7 @@ def coll_tuned_rules_file(*, always: bool = False) -> str:
 def coll_han_rules_file(*, always: bool = False) -> str:
     """Return the text of a rules file that lets Open MPI 5 use the ring for large all-reduces.
 
-    It makes the hierarchical `coll/han` component pass them on to `coll/tuned`. Local.
+    It makes the hierarchical `coll/han` component pass them on to `coll/tuned`.
     """
     thresholds = _ring_thresholds(always=always)
     lines = [
@@ -146,8 +146,6 @@ def choose_mca_params(
     has_fabric: bool = False,
 ) -> OpenMpiTuning:
     """Select the Open MPI parameters for this library version, keeping the site's settings.
-
-    Local.
 
     Args:
         library: The string from MPI_Get_library_version.
@@ -223,7 +221,7 @@ def _describe_site_collectives(environ: Mapping[str, str], conf_files: Sequence[
 
 
 def has_fast_fabric(environ: Mapping[str, str], devices: Path = Path("/sys/class")) -> bool:
-    """Return True if MPI can use InfiniBand, RoCE, Omni-Path or Slingshot on this node. Local.
+    """Return True if MPI can use InfiniBand, RoCE, Omni-Path or Slingshot on this node.
 
     Ports that are down do not count, and neither does a fabric that the environment rules out.
 
@@ -246,12 +244,12 @@ def has_fast_fabric(environ: Mapping[str, str], devices: Path = Path("/sys/class
 
 
 def is_forced_ring(description: str) -> bool:
-    """Return True if `describe_mpi_allreduce` names the ring that hpctrain selects. Local."""
+    """Return True if `describe_mpi_allreduce` names the ring that hpctrain selects."""
     return description.startswith(RING_DESCRIPTION)
 
 
 def check_same_allreduce(rings: Sequence[bool], hosts: Sequence[str]) -> None:
-    """Check that all ranks force the ring or none, since mixed algorithms hang. Local.
+    """Check that all ranks force the ring or none, since mixed algorithms hang.
 
     Raises:
         BackendError: The ranks differ.
@@ -268,7 +266,7 @@ def check_same_allreduce(rings: Sequence[bool], hosts: Sequence[str]) -> None:
 
 @contextmanager
 def set_mca_params_in_env(tuning: OpenMpiTuning) -> Iterator[None]:
-    """Set Open MPI's parameters in the environment for the duration of a `with` block. Local.
+    """Set Open MPI's parameters in the environment for the duration of a `with` block.
 
     Open MPI reads its parameters and the rules files once, in MPI_Init. Nothing remains after the
     block, so child processes do not inherit them.
@@ -288,7 +286,7 @@ def set_mca_params_in_env(tuning: OpenMpiTuning) -> Iterator[None]:
 
 
 def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
-    """Return the paths of the Open MPI parameter files (mca-params.conf) that exist. Local.
+    """Return the paths of the Open MPI parameter files (mca-params.conf) that exist.
 
     Args:
         environ: Provides HOME, OPAL_PREFIX and the variables that name further files.
@@ -316,7 +314,7 @@ def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) 
 
 
 def find_virtual_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]:
-    """Return the network bridges that connect only containers and virtual machines. Local."""
+    """Return the network bridges that connect only containers and virtual machines."""
     names = []
     for bridge in sorted(interfaces.glob("*/bridge")):
         ports = [port.name for port in bridge.with_name("brif").glob("*")]
@@ -326,7 +324,7 @@ def find_virtual_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]
 
 
 def find_loaded_library(name: str = "libmpi") -> Path | None:
-    """Return the path of a shared library that this process has loaded, or None. Local."""
+    """Return the path of a shared library that this process has loaded, or None."""
     try:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
@@ -340,7 +338,7 @@ def find_loaded_library(name: str = "libmpi") -> Path | None:
 
 
 def describe_mpi_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) -> str:
-    """Describe the all-reduce algorithm that is in effect after MPI_Init. Local.
+    """Describe the all-reduce algorithm that is in effect after MPI_Init.
 
     NVIDIA's builds of Open MPI have a component for all-reduces of its own, which goes before those
     that are tuned here.
@@ -351,7 +349,7 @@ def describe_mpi_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) ->
 
 
 def private_shm_dir(parent: Path = Path("/dev/shm")) -> Path | None:
-    """Return a directory in /dev/shm that only this user can open, or None on failure. Local."""
+    """Return a directory in /dev/shm that only this user can open, or None on failure."""
     try:
         if not parent.is_dir():
             return None
@@ -361,7 +359,7 @@ def private_shm_dir(parent: Path = Path("/dev/shm")) -> Path | None:
 
 
 def check_session_dir_owner(environ: Mapping[str, str]) -> None:
-    """Check that the launcher's temporary directory does not belong to another user. Local.
+    """Check that the launcher's temporary directory does not belong to another user.
 
     Raises:
         BackendError: Another user created it first, and could change what the ranks read there.

@@ -19,7 +19,7 @@ def pinned_copy(values: Tensor, device: torch.device) -> Tensor:
 
 
 class AsyncHostCopy:
-    """Non-blocking copy of a tensor from the GPU to the CPU, to be polled or waited for. Local.
+    """Non-blocking copy of a tensor from the GPU to the CPU, to be polled or waited for.
 
     The copy is enqueued after the work that produces the tensor.
 

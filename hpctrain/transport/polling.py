@@ -21,7 +21,7 @@ _MAX_TRANSFER_PAUSE_S = 16e-3
 
 
 def pause_after(waited_s: float, rounds: int = 1) -> float:
-    """Return the seconds to sleep before the next poll. Local, pure.
+    """Return the seconds to sleep before the next poll. Pure.
 
     Args:
         waited_s: The time since the wait began, or since it last made progress.
@@ -34,7 +34,7 @@ def pause_after(waited_s: float, rounds: int = 1) -> float:
 
 
 def poll_until(is_done: Callable[[], bool], rounds: int = 1) -> None:
-    """Call `is_done` until it returns True, with the pauses of `pause_after`. Local."""
+    """Call `is_done` until it returns True, with the pauses of `pause_after`."""
     began_s = time.perf_counter()
     while not is_done():
         if pause_s := pause_after(time.perf_counter() - began_s, rounds):
@@ -42,7 +42,7 @@ def poll_until(is_done: Callable[[], bool], rounds: int = 1) -> None:
 
 
 class TransferPacer:
-    """Polls for a series of large messages at a pace that follows the earlier waits. Local.
+    """Polls for a series of large messages at a pace that follows the earlier waits.
 
     On a slow link all such waits are long, so spinning and short pauses at the start of each would
     only cost processor time. The pauses are long until shortly before the message is expected, and

@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 def make_private_dir(parent: Path, name: str) -> Path:
-    """Create or reuse a directory that only this user can write to, and return it. Local.
+    """Create or reuse a directory that only this user can write to, and return it.
 
     Every call returns the same directory: `parent/name`, or `parent/name-...` if that name is
     taken. Another user's directory and any symbolic link are skipped, because whoever creates them
@@ -42,7 +42,7 @@ def make_private_dir(parent: Path, name: str) -> Path:
 
 
 def is_private_dir(folder: Path) -> bool:
-    """Return whether a path is a directory, not a link, that only this user can write to. Local."""
+    """Return whether a path is a directory, not a link, that only this user can write to."""
     try:
         info = folder.lstat()
     except FileNotFoundError:

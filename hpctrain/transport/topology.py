@@ -224,13 +224,13 @@ class Topology:
 
 
 def labels_to_dense_ids(labels: Sequence[Hashable]) -> tuple[int, ...]:
-    """Replace each label by a number 0, 1, ..., assigned in order of first appearance. Local."""
+    """Replace each label by a number 0, 1, ..., assigned in order of first appearance."""
     numbers: dict[Hashable, int] = {}
     return tuple(numbers.setdefault(label, len(numbers)) for label in labels)
 
 
 def ranks_within_groups(groups: Sequence[int]) -> tuple[int, ...]:
-    """Return each rank's index within its group, given each rank's group number. Local."""
+    """Return each rank's index within its group, given each rank's group number."""
     counts: Counter[int] = Counter()
     ranks = []
     for group in groups:
@@ -240,13 +240,13 @@ def ranks_within_groups(groups: Sequence[int]) -> tuple[int, ...]:
 
 
 def format_ranks(ranks: Sequence[int]) -> str:
-    """Format ascending rank numbers as "rank 3" or "ranks 0-2, 5". Local."""
+    """Format ascending rank numbers as "rank 3" or "ranks 0-2, 5"."""
     noun = "rank" if len(ranks) == 1 else "ranks"
     return f"{noun} {format_int_ranges(ranks)}"
 
 
 def format_int_ranges(numbers: Sequence[int]) -> str:
-    """Format ascending integers with consecutive ones as ranges, such as "0-2, 5". Local."""
+    """Format ascending integers with consecutive ones as ranges, such as "0-2, 5"."""
     spans: list[list[int]] = []  # the first and last number of each range
     for number in numbers:
         if spans and number == spans[-1][1] + 1:
@@ -257,6 +257,6 @@ def format_int_ranges(numbers: Sequence[int]) -> str:
 
 
 def format_count_with_noun(number: int, noun: str) -> str:
-    """Format a number with a singular or plural noun, such as "2 nodes". Local."""
+    """Format a number with a singular or plural noun, such as "2 nodes"."""
     ending = "" if number == 1 else "s"
     return f"{number} {noun}{ending}"

@@ -18,7 +18,7 @@ MAX_TMPDIR_LENGTH = 107 - len("/pymp-12345678/listener-12345678")
 def tmpdir_path_length() -> int:
     """Return the length of the TMPDIR path, in which DataLoader workers create Unix sockets.
 
-    Returns 0 on newer Python versions, which avoid an overlong socket path themselves. Local.
+    Returns 0 on newer Python versions, which avoid an overlong socket path themselves.
     """
     if hasattr(util, "_get_base_temp_dir"):  # in newer versions
         return 0
@@ -26,7 +26,7 @@ def tmpdir_path_length() -> int:
 
 
 def check_tmpdir_path_length() -> None:
-    """Check that TMPDIR is short enough for DataLoader workers, before they start. Local.
+    """Check that TMPDIR is short enough for DataLoader workers, before they start.
 
     Raises:
         BackendError: The workers could not open their sockets.

@@ -100,7 +100,7 @@ class VerificationTraces:
 
 
 def check_averaged_gradient(runs: VerificationTraces, steps: Steps) -> Finding:
-    """Check that the ranks' gradient at one optimizer step equals that of a single process. Local.
+    """Check that the ranks' gradient at one optimizer step equals that of a single process.
 
     The references are single-process reruns of the script. Those on each rank's samples reproduce
     random masks and per-rank batch normalization. The one on the samples of all ranks gives the

@@ -14,7 +14,7 @@ _MIN_ORDER_SAMPLES = 3
 
 
 def check_data_sharding(ranks: Traces, alone: TrainingTrace, number: int) -> Finding:
-    """Check that the ranks train on different samples at optimizer step `number`. Local.
+    """Check that the ranks train on different samples at optimizer step `number`.
 
     For an epoch that starts at this step, it also checks that the ranks' shards cover the dataset
     once and were reshuffled.

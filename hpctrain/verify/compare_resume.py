@@ -42,7 +42,7 @@ _GENERIC_FIXES = {
 
 
 def report_resume_not_tested(jobs: Sequence[ResumeJobTrace], reason: str = "") -> Finding:
-    """Return a warning that resuming the script from a checkpoint could not be tested. Local.
+    """Return a warning that resuming the script from a checkpoint could not be tested.
 
     Unless `reason` is given, the cause is that a test job failed or trained for too few steps.
     """
@@ -69,7 +69,7 @@ def _earliest_rank_error(jobs: Sequence[ResumeJobTrace]) -> tuple[str, dict[str,
 def compare_resumed_run(
     baseline: Sequence[ResumeJobTrace], jobs: Sequence[Sequence[ResumeJobTrace]]
 ) -> list[Finding]:
-    """Check that training with stops and resumes gives the same steps as without them. Local.
+    """Check that training with stops and resumes gives the same steps as without them.
 
     The two are compared on each rank.
 

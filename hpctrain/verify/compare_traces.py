@@ -21,7 +21,7 @@ _MAX_RATES_SHOWN = 4
 
 
 def compare_with_single_process(runs: VerificationTraces, resumed: Traces) -> list[Finding]:
-    """Check step by step that a script trains the same on N ranks as in one process. Local.
+    """Check step by step that a script trains the same on N ranks as in one process.
 
     Returns the results of the checks that pass, followed by the first one that fails, if any.
 

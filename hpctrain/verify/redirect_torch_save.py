@@ -27,13 +27,13 @@ class CheckpointFileListener(Protocol):
 
 
 def monkeypatch(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Patch `owner.name` so that a call runs `wrapper(original, *args, **kwargs)`. Local."""
+    """Patch `owner.name` so that a call runs `wrapper(original, *args, **kwargs)`."""
     original = getattr(owner, name)
     setattr(owner, name, wraps(original)(lambda *args, **kw: wrapper(original, *args, **kw)))
 
 
 def redirect_saved_files(listener: CheckpointFileListener, folder: Path) -> None:
-    """Patch `torch.save` to write into `folder`, and other file calls to look there. Local.
+    """Patch `torch.save` to write into `folder`, and other file calls to look there.
 
     This covers loading, renaming, copying and removing such files, and asking for their existence
     or size.

@@ -29,7 +29,7 @@ _SEED_STRIDE = 1000
 def run_resume_test(
     launch: JobLauncher, folder: Path, ranks: int, update_s: float, passes: int
 ) -> list[Finding]:
-    """Test that a script trains the same when it is stopped and resumed as when it is not. Local.
+    """Test that a script trains the same when it is stopped and resumed as when it is not.
 
     The first difference, if any, is reported.
 
@@ -109,7 +109,7 @@ def _find_loop_ends(updates: Sequence[ResumeStepRecord]) -> list[int]:
 
 
 def choose_interruption_steps(updates: Sequence[ResumeStepRecord]) -> list[int]:
-    """Choose the optimizer steps after which to interrupt a script, to test its resume. Local.
+    """Choose the optimizer steps after which to interrupt a script, to test its resume.
 
     The first stop lies in the second epoch, or in the middle of a single-epoch run. A run of four
     or more epochs is stopped again in its second-to-last epoch, to test state that is created late.

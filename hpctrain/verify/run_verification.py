@@ -66,7 +66,7 @@ class VerificationReport:
 def verify_script(
     argv: Sequence[str], ranks: int, steps: int, limit_s: float, again: Sequence[str] = ()
 ) -> VerificationReport:
-    """Check that a training script behaves the same on several ranks as in one process. Local.
+    """Check that a training script behaves the same on several ranks as in one process.
 
     It also tests that the script resumes correctly from a checkpoint.
 

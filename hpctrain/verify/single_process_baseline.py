@@ -44,7 +44,7 @@ _ACCUMULATED = "in turn"
 
 
 def main(folder: Path, ranks: int, limit_s: float, argv: list[str]) -> None:
-    """Rerun a script in single processes, and compare them with its distributed run. Local.
+    """Rerun a script in single processes, and compare them with its distributed run.
 
     There is one rerun on each rank's samples, one on all samples, and one with the last bit of the
     weights changed, which measures rounding errors. The results are written to `folder`.

@@ -11,7 +11,7 @@ import sys
 
 
 def main(module: str) -> None:
-    """Import torch without garbage collection, and run `module` as the main program. Local."""
+    """Import torch without garbage collection, and run `module` as the main program."""
     gc.disable()
     import torch
 

@@ -85,7 +85,7 @@ StateSnapshot = dict[str, SnapshotEntry]
 
 
 def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
-    """Return the norm of two summarized values' difference, relative to the larger norm. Local.
+    """Return the norm of two summarized values' difference, relative to the larger norm.
 
     The result is inf if their exact parts differ, such as a shape or an integer.
     """
@@ -99,7 +99,7 @@ def relative_difference(first: ValueSummary, other: ValueSummary) -> float:
 
 
 def summarize_value(obj: Any) -> ValueSummary | None:
-    """Reduce a number, string, tensor, array or RNG to a small summary for comparisons. Local.
+    """Reduce a number, string, tensor, array or RNG to a small summary for comparisons.
 
     Returns None for any other type.
     """
@@ -161,7 +161,7 @@ def _summarize_tensor(tensor: Tensor) -> ValueSummary:
 
 
 def iter_script_variables() -> Iterator[tuple[str, Any]]:
-    """Yield the local variables of the script's running functions, and its globals. Local."""
+    """Yield the local variables of the script's running functions, and its globals."""
     frames = []
     frame = sys._getframe()
     while frame.f_back and frame.f_globals.get("__name__") != "runpy":
@@ -196,7 +196,7 @@ def _is_user_class(cls: type) -> bool:
 
 
 class ScriptStateCollector:
-    """Collects every value that a training script's variables can reach, breadth first. Local.
+    """Collects every value that a training script's variables can reach, breadth first.
 
     Comparing two such snapshots shows which state a checkpoint failed to restore.
 

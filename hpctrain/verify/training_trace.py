@@ -179,18 +179,18 @@ Traces = Sequence[TrainingTrace]
 
 
 def save_atomic(obj: Any, path: Path) -> None:
-    """Pickle an object to a file atomically, through a temporary file. Local."""
+    """Pickle an object to a file atomically, through a temporary file."""
     torch_save(obj, path.with_suffix(".part"))
     path.with_suffix(".part").rename(path)
 
 
 def load_pickled(path: Path, **options: Any) -> Any:
-    """Load a pickled trace or other object; keyword arguments go to `torch.load`. Local."""
+    """Load a pickled trace or other object; keyword arguments go to `torch.load`."""
     return torch_load(path, weights_only=False, **options)
 
 
 def is_user_file(file: str) -> bool:
-    """Return True if a source file is the user's own rather than a library's. Local."""
+    """Return True if a source file is the user's own rather than a library's."""
     return not file.startswith(_LIBRARY_PATHS)
 
 

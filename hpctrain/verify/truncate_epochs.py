@@ -20,7 +20,7 @@ _MAX_DRAINED_BATCHES = 100_000
 
 
 def shorten_epochs(updates: int, passes: int, on_shortened: Callable[[], None]) -> None:
-    """Limit the epoch length of all data loaders that are created from now on. Local.
+    """Limit the epoch length of all data loaders that are created from now on.
 
     Iterable datasets keep their length, and so do loaders and samplers that save their own
     position.

@@ -48,7 +48,7 @@ class UnrestoredValue(NamedTuple):
 def diff_state_snapshots(
     baseline: StateSnapshot, resumed: StateSnapshot, tolerance: float = 0.0
 ) -> list[UnrestoredValue]:
-    """Return the values that differ between two snapshots of the script's state. Local."""
+    """Return the values that differ between two snapshots of the script's state."""
     differences = [
         UnrestoredValue(path, leaf, resumed[path])
         for path, leaf in baseline.items()
@@ -67,7 +67,7 @@ def diff_state_snapshots(
 
 
 def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[UnrestoredValue]:
-    """Shorten a list of values that a resume did not restore to one per object. Local.
+    """Shorten a list of values that a resume did not restore to one per object.
 
     The values most likely to change training come first.
     """
@@ -91,7 +91,7 @@ def keep_one_value_per_object(lost: Iterable[UnrestoredValue]) -> list[Unrestore
 
 
 def format_unrestored_values(lost: list[UnrestoredValue]) -> str:
-    """Describe the first few variables that a resume did not restore, for a message. Local.
+    """Describe the first few variables that a resume did not restore, for a message.
 
     Each is shown with its value after the resume and its value in uninterrupted training.
     """
@@ -100,7 +100,7 @@ def format_unrestored_values(lost: list[UnrestoredValue]) -> str:
 
 
 def suggest_checkpoint_fixes(lost: list[UnrestoredValue]) -> str:
-    """Return advice on how to checkpoint the first few variables that a resume has lost. Local."""
+    """Return advice on how to checkpoint the first few variables that a resume has lost."""
     names: dict[str, list[str]] = {}
     for diff in lost[:_MAX_SHOWN]:
         name = diff.baseline.owner if diff.baseline.kind == "variable" else diff.name

@@ -115,7 +115,7 @@ class ScalingForecast:
 def iter_forecasts(
     work: Workload, network: Network | None, nodes: Sequence[int], batches: Sequence[int] = ()
 ) -> Iterator[ScalingForecast]:
-    """Yield a forecast for each node count, batch size and method. Local.
+    """Yield a forecast for each node count, batch size and method.
 
     A batch with fewer samples than ranks is left out, and one node has only dense training.
 
@@ -137,7 +137,7 @@ def iter_forecasts(
 def forecast(
     work: Workload, network: Network | None, method: Method, nodes: int, batch: int
 ) -> ScalingForecast:
-    """Predict the costs of a method on `nodes` nodes, at a global batch (0: unknown). Local."""
+    """Predict the costs of a method on `nodes` nodes, at a global batch (0: unknown)."""
     run = _configure(method.settings, work.optimizer)
     ranks = work.ranks_per_node
     usable = usable_bytes(work.gpu_bytes)
@@ -190,7 +190,7 @@ def forecast(
 
 
 def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
-    """Return the forecast to choose for each node count. Local, pure.
+    """Return the forecast to choose for each node count. Pure.
 
     The choice is the first of `ADVISED_METHODS` whose time to reach the loss is within
     `MODEL_ERROR` of the fastest. A node count on which no method fits the GPUs has none.
@@ -207,7 +207,7 @@ def recommend(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
 
 
 def recommend_for_fine_tuning(results: Sequence[ScalingForecast]) -> list[ScalingForecast]:
-    """Return top-k's forecasts where a fine-tuning with AdamW should use it instead. Local, pure.
+    """Return top-k's forecasts where a fine-tuning with AdamW should use it instead. Pure.
 
     As in docs/methods/choosing.md, that is where dense training waits longer than it computes.
     """
@@ -231,7 +231,7 @@ def _is_advisable(fc: ScalingForecast) -> bool:
 
 
 def crosses_uplinks(network: Network | None, nodes: int) -> bool:
-    """Return True if a job of this size spans several groups of nodes. Local, pure."""
+    """Return True if a job of this size spans several groups of nodes. Pure."""
     return bool(network and network.uplink and nodes > network.group_nodes)
 
 

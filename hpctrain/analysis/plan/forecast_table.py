@@ -38,7 +38,7 @@ _SHARD_WITHIN_NODES = (
 def describe_inputs(
     work: Workload, network: Network | None, origins: Mapping[str, str]
 ) -> Iterator[str]:
-    """Yield a line for each input of the forecast, with where it came from. Local, pure."""
+    """Yield a line for each input of the forecast, with where it came from. Pure."""
     ranks = f"{work.ranks_per_node} {'GPU' if work.has_gpus else 'CPU rank'}(s)"
     batch = f"at a global batch of {work.batch:,}" if work.batch else "and on every further node"
     trend = "falls" if min(work.lr_decay) < 1.0 else "is constant"
@@ -76,7 +76,7 @@ def _format_rate(bytes_per_s: float) -> str:
 
 
 def format_table(results: Sequence[ScalingForecast]) -> Iterator[str]:
-    """Yield the table of the methods whose steps to the same loss are known. Local, pure."""
+    """Yield the table of the methods whose steps to the same loss are known. Pure."""
     rows = [_HEADINGS, *(_format_cells(fc) for fc in results if fc.relative_steps)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
@@ -107,7 +107,7 @@ def _format_cells(fc: ScalingForecast) -> tuple[str, ...]:
 def format_advice(
     results: Sequence[ScalingForecast], network: Network | None, work: Workload
 ) -> Iterator[str]:
-    """Yield the method to choose for each node count, and the lines that select it. Local, pure."""
+    """Yield the method to choose for each node count, and the lines that select it. Pure."""
     chosen = recommend(results)
     for fc in chosen:
         yield _format_choice(fc, work)
@@ -206,7 +206,7 @@ def _format_recipe(
 def forecasts_to_json(
     results: Sequence[ScalingForecast], work: Workload, origins: Mapping[str, str]
 ) -> str:
-    """Serialize the forecasts, the choices and the inputs, with times in seconds. Local, pure."""
+    """Serialize the forecasts, the choices and the inputs, with times in seconds. Pure."""
     chosen = recommend(results)
     rows = [
         asdict(fc) | {"node_hours": fc.node_hours, "recommended": fc in chosen} for fc in results

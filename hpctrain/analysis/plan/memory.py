@@ -14,7 +14,7 @@ _SIZE = re.compile(r"(\d{1,6}(?:\.\d{1,9})?)(g|gb|gib)")
 
 
 def training_state_bytes(parameters: int, optimizer: str) -> int:
-    """Return the size of the float32 weights, gradients and optimizer state. Local, pure."""
+    """Return the size of the float32 weights, gradients and optimizer state. Pure."""
     moments = 1 if optimizer == "sgd" else 2
     vectors = 2 + moments  # with the weights and the gradients
     float32_bytes = 4
@@ -22,14 +22,14 @@ def training_state_bytes(parameters: int, optimizer: str) -> int:
 
 
 def usable_bytes(gpu_bytes: int) -> float:
-    """Return how much a rank may hold on a GPU; no limit if its memory is 0. Local, pure."""
+    """Return how much a rank may hold on a GPU; no limit if its memory is 0. Pure."""
     if not gpu_bytes:
         return math.inf
     return (1 - ACTIVATION_SHARE) * gpu_bytes
 
 
 def parse_gpu_memory(text: str) -> int | None:
-    """Parse the memory of a GPU, such as 40GB or 141GiB, to bytes; "" gives None. Local, pure.
+    """Parse the memory of a GPU, such as 40GB or 141GiB, to bytes; "" gives None. Pure.
 
     Raises:
         UsageError: The text has another form.

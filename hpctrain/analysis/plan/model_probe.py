@@ -28,7 +28,7 @@ _MAX_SECONDS = 3.0
 
 
 def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) -> None:
-    """Offer `inputs` the parameter count, the step time and the length of a configured run. Local.
+    """Offer `inputs` the parameter count, the step time and the length of a configured run.
 
     The model is built on meta tensors. A small one for CPUs is then trained for a few steps; for
     all others, the operations of a step are counted.

@@ -44,7 +44,7 @@ class Network:
 
 
 def parse_network_link(text: str, option: str = "--link") -> NetworkLink:
-    """Parse a bandwidth and an optional latency, such as `25gbit,2us`. Local, pure.
+    """Parse a bandwidth and an optional latency, such as `25gbit,2us`. Pure.
 
     Without a latency, that of TCP is assumed.
 
@@ -63,7 +63,7 @@ def parse_network_link(text: str, option: str = "--link") -> NetworkLink:
 
 
 def load_measured_link(path: Path) -> NetworkLink | None:
-    """Return the link between nodes from the output of `hpctrain doctor --json`. Local.
+    """Return the link between nodes from the output of `hpctrain doctor --json`.
 
     The result is None if the report was made on one node.
 
@@ -86,7 +86,7 @@ def load_measured_link(path: Path) -> NetworkLink | None:
 
 
 def fit_link(nodes: int, seconds: Mapping[int, float]) -> NetworkLink:
-    """Fit a link's latency to one small all-reduce, and its bandwidth to two large ones. Local.
+    """Fit a link's latency to one small all-reduce, and its bandwidth to two large ones.
 
     Args:
         nodes: The number of nodes, each with one rank in the all-reduce.

@@ -29,7 +29,7 @@ _LAST_LINES = 50
 
 
 def complete_workload(inputs: Inputs, source: Path | None, settings: Sequence[str]) -> Workload:
-    """Fill in the inputs that no option has set, and return the workload. Local.
+    """Fill in the inputs that no option has set, and return the workload.
 
     Args:
         inputs: The values from the command-line options.

@@ -42,7 +42,7 @@ class ArrayBatch(NamedTuple):
 
 
 class ArrayInputs:
-    """The arrays of `source`, fitted to the grid on which a model was trained. Local.
+    """The arrays of `source`, fitted to the grid on which a model was trained.
 
     Raises:
         DataError: The arrays do not fit the run.

@@ -47,7 +47,7 @@ class InputBatch:
 
 
 def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> Iterator[InputBatch]:
-    """Return the batches of a file or folder of the kind that the run was trained on. Local.
+    """Return the batches of a file or folder of the kind that the run was trained on.
 
     `keep` names the columns of a table that are copied to the output.
 

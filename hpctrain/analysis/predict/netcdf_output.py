@@ -30,7 +30,7 @@ _CHUNK_CACHE_BYTES = 1 << 20
 
 
 def write_netcdf(path: Path, inputs: ArrayInputs, batches: Iterator[np.ndarray]) -> None:
-    """Write the predictions (B, ...) for all rows of the inputs, one batch at a time. Local."""
+    """Write the predictions (B, ...) for all rows of the inputs, one batch at a time."""
     netcdf = import_reader("netCDF4", "writing a .nc file")
     _check_one_grid(inputs)
     first = next(batches)

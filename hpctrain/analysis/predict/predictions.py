@@ -43,7 +43,7 @@ def predict(
     check: bool = True,
     set: Sequence[str] = (),  # noqa: A002 - named like --set
 ) -> list[dict[str, Any]] | np.ndarray:
-    """Return the predictions of a configured run for new data, like `hpctrain predict`. Local.
+    """Return the predictions of a configured run for new data, like `hpctrain predict`.
 
     Args:
         run: The run folder. Its configuration may name code to run, so use only runs that you
@@ -84,7 +84,7 @@ def write_predictions(
     on_progress: Callable[[int], None],
     keep: Sequence[str] = (),
 ) -> int:
-    """Predict every sample of the input, write the file atomically, and return their number. Local.
+    """Predict every sample of the input, write the file atomically, and return their number.
 
     Args:
         model: The model, which is moved to a GPU if the run may use one and there is one.

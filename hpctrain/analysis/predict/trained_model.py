@@ -42,7 +42,7 @@ class TrainedModel:
 def load(
     run: str | os.PathLike[str], *, weights: Literal["last", "best"] = "last", check: bool = True
 ) -> nn.Module:
-    """Return the trained model of a configured run, on the CPU and in eval mode. Local.
+    """Return the trained model of a configured run, on the CPU and in eval mode.
 
     The module takes preprocessed inputs, as in training; `hpctrain.predict` also does the
     preprocessing. Neither needs MPI or the training data. A custom model is built by the function
@@ -65,7 +65,7 @@ def load(
 
 
 def check_configured_run(folder: Path) -> Path:
-    """Return the folder if it holds a run that was trained from a configuration. Local.
+    """Return the folder if it holds a run that was trained from a configuration.
 
     Raises:
         UsageError: It does not.
@@ -81,7 +81,7 @@ def check_configured_run(folder: Path) -> Path:
 
 
 def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = True) -> TrainedModel:
-    """Build the model as training did, and load the "last" or "best" weights. Local.
+    """Build the model as training did, and load the "last" or "best" weights.
 
     The caller's random number generators are left unchanged. `check` is described in `load`.
     """

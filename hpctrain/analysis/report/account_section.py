@@ -20,7 +20,7 @@ _MAX_TIME_LINES = 8
 
 
 def render_accounts(runs: Sequence[RunHistory]) -> Iterator[str]:
-    """Yield an HTML section for each run that has recorded any time. Local."""
+    """Yield an HTML section for each run that has recorded any time."""
     for run in runs:
         account = run.account
         if account is None or not (account.attempts or account.earlier_releases):

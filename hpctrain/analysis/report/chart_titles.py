@@ -25,7 +25,7 @@ _STATISTICS = {
 
 
 def replica_sync_chart_titles(names: Iterable[str]) -> dict[str, str]:
-    """Return a chart title for each metric that is logged when model replicas synchronize. Local.
+    """Return a chart title for each metric that is logged when model replicas synchronize.
 
     Metrics have names such as "0_leader.leader_score". If several synchronization methods are
     configured, each title says to which one it belongs.

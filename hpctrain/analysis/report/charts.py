@@ -63,7 +63,7 @@ class ChartCurve:
 def downsample_curve(
     x: np.ndarray, y: np.ndarray
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
-    """Reduce a line to (x, mean, min, max) over at most `MAX_POINTS` buckets. Local, pure.
+    """Reduce a line to (x, mean, min, max) over at most `MAX_POINTS` buckets. Pure.
 
     The minima and maxima preserve peaks.
 
@@ -83,7 +83,7 @@ def downsample_curve(
 
 
 def moving_average(y: np.ndarray) -> np.ndarray:
-    """Return the centered moving average of `y` over a fifteenth of its length. Local, pure."""
+    """Return the centered moving average of `y` over a fifteenth of its length. Pure."""
     half_width = len(y) // (2 * _SMOOTHING_PARTS)
     weights = np.ones(2 * half_width + 1)
     return np.convolve(y, weights, "same") / np.convolve(np.ones(len(y)), weights, "same")
@@ -97,7 +97,7 @@ def render_chart(
     width: float = 4.4,
     draw_more: Callable[[Axes], None] | None = None,
 ) -> str:
-    """Render curves as an inline <svg> element that contains no user-supplied text. Local.
+    """Render curves as an inline <svg> element that contains no user-supplied text.
 
     Args:
         curves: At least one.

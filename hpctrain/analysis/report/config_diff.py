@@ -26,8 +26,6 @@ _SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
 def read_settings_per_restart(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
     """Return the settings of each attempt of a training run: its first start and each resume.
 
-    Local.
-
     These are its config keys, such as "lr.base", or for a custom training loop its command-line
     options, such as "--lr"; and "ranks".
 
@@ -48,7 +46,7 @@ def read_settings_per_restart(run: Path, attempts: Sequence[int]) -> dict[int, S
 
 
 def differing_config_keys(configs: Sequence[Settings]) -> list[str]:
-    """Return the training settings whose values differ among several configurations. Local, pure.
+    """Return the training settings whose values differ among several configurations. Pure.
 
     The keys come in config order. A key that only some have counts only if its section selects the
     same method (`kind`) in the others; otherwise it belongs to another method.
@@ -58,7 +56,7 @@ def differing_config_keys(configs: Sequence[Settings]) -> list[str]:
 
 
 def format_setting(value: object) -> str:
-    """Format a setting for a table cell: 6 for 6.0, and text without quotes. Local, pure."""
+    """Format a setting for a table cell: 6 for 6.0, and text without quotes. Pure."""
     if value is None or isinstance(value, str):
         return value or UNKNOWN
     return format_toml_value(value).removesuffix(".0")

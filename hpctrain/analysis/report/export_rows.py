@@ -31,7 +31,7 @@ _AXIS_COLUMNS = ("epoch", "samples", "seconds", "gigabytes")
 def read(
     runs: str | os.PathLike[str] | Iterable[str | os.PathLike[str]], *, each: RowUnit = "evaluation"
 ) -> list[Row]:
-    """Return the metrics of one or more runs as rows for pandas or plain Python. Local.
+    """Return the metrics of one or more runs as rows for pandas or plain Python.
 
         rows = pandas.DataFrame(hpctrain.read("runs/*"))
         rows.set_index("step").groupby("run").held_out_loss.plot(legend=True)
@@ -71,7 +71,7 @@ def read(
 
 
 def parse_row_granularity(text: str) -> RowUnit:
-    """Check the option that selects one row per "evaluation", "step" or "run". Local, pure.
+    """Check the option that selects one row per "evaluation", "step" or "run". Pure.
 
     Raises:
         UsageError: It is another word.
@@ -84,7 +84,7 @@ def parse_row_granularity(text: str) -> RowUnit:
 
 
 def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Row]:
-    """Convert the logged metrics of runs to table rows, one per evaluation or step. Local, pure.
+    """Convert the logged metrics of runs to table rows, one per evaluation or step. Pure.
 
     All rows are dictionaries with the same keys.
     """
@@ -100,7 +100,7 @@ def build_metric_rows(histories: Sequence[RunHistory], each: RowUnit) -> list[Ro
 
 
 def rows_to_csv(rows: Sequence[Row]) -> str:
-    """Format rows as CSV with a header; None is empty, and formulas are escaped. Local."""
+    """Format rows as CSV with a header; None is empty, and formulas are escaped."""
     text = StringIO()
     writer = csv.writer(text, lineterminator="\n")
     header = list(rows[0]) if rows else []
@@ -110,7 +110,7 @@ def rows_to_csv(rows: Sequence[Row]) -> str:
 
 
 def rows_to_json(rows: Sequence[Row]) -> str:
-    """Format rows as a JSON array with one object per line. Local, pure."""
+    """Format rows as a JSON array with one object per line. Pure."""
     return "[\n" + ",\n".join(json.dumps(row) for row in rows) + "\n]\n"
 
 

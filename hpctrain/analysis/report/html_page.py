@@ -46,7 +46,7 @@ ColumnsGetter = Callable[[RunHistory], Columns]
 def render_html_report(
     histories: Sequence[RunHistory], settings: Sequence[str], by: str = ""
 ) -> str:
-    """Render the complete HTML report of one or more runs. Local.
+    """Render the complete HTML report of one or more runs.
 
     Args:
         histories: At least one run.

@@ -58,7 +58,7 @@ class ParsedMetrics:
     changes: list[tuple[int, str]] = field(default_factory=list)
 
     def extend(self, later: ParsedMetrics) -> None:
-        """Append the metrics parsed from the next part of the file. Local."""
+        """Append the metrics parsed from the next part of the file."""
         self.steps += later.steps
         self.evaluations += later.evaluations
         self.totals += later.totals
@@ -73,7 +73,7 @@ class ParsedMetrics:
 
 
 def read_metrics_file(path: Path) -> ParsedMetrics:
-    """Parse all complete lines of a metrics.jsonl, using several processes if it is large. Local.
+    """Parse all complete lines of a metrics.jsonl, using several processes if it is large.
 
     Raises:
         OSError: the file cannot be read.
@@ -91,7 +91,7 @@ def read_metrics_file(path: Path) -> ParsedMetrics:
 
 
 def make_process_pool(count: int) -> ProcessPoolExecutor:
-    """Return a pool of spawned processes that exit whenever this process does. Local."""
+    """Return a pool of spawned processes that exit whenever this process does."""
     context = multiprocessing.get_context("spawn")
     return ProcessPoolExecutor(count, mp_context=context, initializer=_exit_with_parent)
 
@@ -108,7 +108,7 @@ def _exit_with_parent() -> None:
 
 
 def float_or_nan(value: object) -> float:
-    """Convert a JSON value to float, or to NaN if it is not a usable number. Local, pure."""
+    """Convert a JSON value to float, or to NaN if it is not a usable number. Pure."""
     # The bound excludes inf, and integers that are too large for a float.
     return float(value) if isinstance(value, int | float) and abs(value) < 1e300 else nan
 

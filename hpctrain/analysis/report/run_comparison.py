@@ -26,26 +26,26 @@ _COLUMN_GAP = "  "
 
 
 def format_number(value: float) -> str:
-    """Format a number with four significant digits, or in full if it is an integer. Local, pure."""
+    """Format a number with four significant digits, or in full if it is an integer. Pure."""
     if not isfinite(value):
         return UNKNOWN
     return f"{value:,.0f}" if value == round(value) and abs(value) < 1e12 else f"{value:,.4g}"
 
 
 def format_metric_value(name: str, value: float) -> str:
-    """Format a metric value for a table, with accuracy as a percentage. Local, pure."""
+    """Format a metric value for a table, with accuracy as a percentage. Pure."""
     is_percent = name == "accuracy" and isfinite(value)
     return format_metric(name, value) if is_percent else format_number(value)
 
 
 def format_name_list(names: Sequence[str], limit: int = 20) -> str:
-    """Join the first `limit` names with commas, and append how many more there are. Local."""
+    """Join the first `limit` names with commas, and append how many more there are."""
     suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
     return ", ".join(map(escape_to_single_line, names[:limit])) + suffix
 
 
 def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> str:
-    """Return the metric by which runs are compared. Local, pure.
+    """Return the metric by which runs are compared. Pure.
 
     That is `by`; else the `evaluate.keep_best` that all runs share; else accuracy if all have one;
     else the loss.
@@ -73,8 +73,7 @@ def build_comparison_table(
 
     A row has the run's name, best metrics, totals and the settings that differ.
 
-    With several runs, it adds each one's cost to reach the best value that all reached. Local,
-    pure.
+    With several runs, it adds each one's cost to reach the best value that all reached. Pure.
 
     Args:
         histories: The runs.
@@ -103,7 +102,7 @@ TableColumns = dict[str, list[str]]
 
 
 def settings_diff_columns(histories: Sequence[RunHistory]) -> TableColumns:
-    """Return a table column for each setting in which the compared runs differ. Local.
+    """Return a table column for each setting in which the compared runs differ.
 
     A cell reads "0.1 -> 0.01" if the value changed during that run.
     """
@@ -166,7 +165,7 @@ def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -
 
 
 def format_text_table(heads: list[str], rows: list[list[str]], width: int | None = None) -> str:
-    """Format the comparison table for a terminal, transposed if that takes fewer lines. Local.
+    """Format the comparison table for a terminal, transposed if that takes fewer lines.
 
     Args:
         heads: The column headings.

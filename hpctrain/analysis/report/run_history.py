@@ -80,7 +80,7 @@ class RunHistory:
         return [name for name in self.evaluations if name not in POSITION_COLUMNS]
 
     def training_curves(self) -> Columns:
-        """Return the training loss and accuracy, with their positions on the `AXES`. Local.
+        """Return the training loss and accuracy, with their positions on the `AXES`.
 
         A mean that replicas reported late is placed in the middle of the steps that it covers.
         """
@@ -128,10 +128,7 @@ class RunHistory:
         return self.steps, self.custom_metric_column(name)
 
     def custom_metric_column(self, name: str) -> np.ndarray:
-        """Return a user-defined metric's value at each logged step, NaN where it is missing.
-
-        Local.
-        """
+        """Return a user-defined metric's value at each logged step, NaN where it is missing."""
         column = np.full(len(self.steps["step"]), nan)
         if name in self.recorded:
             at, values = self.recorded[name]
@@ -140,7 +137,7 @@ class RunHistory:
         return column
 
     def nominal_batch_sizes(self) -> np.ndarray:
-        """Return the intended batch size at each logged step, ignoring partial batches. Local.
+        """Return the intended batch size at each logged step, ignoring partial batches.
 
         A custom training loop without `batch=` does not log intended sizes, so there a smaller
         batch that ends an epoch counts as the size before it.
@@ -169,7 +166,7 @@ class RunHistory:
 
 
 def load_run_history(run: Path) -> RunHistory:
-    """Load a run folder's metrics and settings. Local.
+    """Load a run folder's metrics and settings.
 
     Raises:
         UsageError: The folder has no metrics.jsonl; the message lists nearby runs.
@@ -200,7 +197,7 @@ def load_run_history(run: Path) -> RunHistory:
 
 
 def load_run_histories(runs: Sequence[Path]) -> list[RunHistory]:
-    """Load the metrics of several run folders, and give the runs distinct names. Local.
+    """Load the metrics of several run folders, and give the runs distinct names.
 
     Raises:
         UsageError, NewerFormat: as `load_run_history`.
@@ -210,7 +207,7 @@ def load_run_histories(runs: Sequence[Path]) -> list[RunHistory]:
 
 
 def last_finite(values: np.ndarray) -> float:
-    """Return the last finite value; NaN without one. Local."""
+    """Return the last finite value; NaN without one."""
     values = values[np.isfinite(values)]
     return float(values[-1]) if len(values) else nan
 
@@ -324,7 +321,7 @@ def _evaluation_columns(lines: list[Line], steps: Columns) -> Columns:
 
 
 def lower_is_better(metric: str) -> bool:
-    """Return True for metrics to minimize: loss, rmse, and names with a leading "-". Local."""
+    """Return True for metrics to minimize: loss, rmse, and names with a leading "-"."""
     return metric.startswith(("-", "rmse_", "persistence_rmse_")) or metric in ("loss", "rmse")
 
 

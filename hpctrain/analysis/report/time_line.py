@@ -39,7 +39,7 @@ _MIN_LABELED_SHARE = 0.02
 
 
 def render_time_line(attempts: Sequence[Attempt], steps: Columns) -> str:
-    """Return an inline SVG of at least one attempt, and of the loss in the run's `steps`. Local."""
+    """Return an inline SVG of at least one attempt, and of the loss in the run's `steps`."""
     edges_s = np.cumsum([0.0, *(attempt.ended_s - attempt.began_s for attempt in attempts)])
     unit = next((name for name in _UNITS_S if edges_s[-1] > _MIN_UNITS * _UNITS_S[name]), "seconds")
     unit_s = _UNITS_S.get(unit, 1)

@@ -192,7 +192,7 @@ class Bfloat16Codec(Codec):
 
 
 def _check_vector_and_message(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
-    """Check that a float32 vector and its encoded buffer of `nbytes` fit the codec. Local.
+    """Check that a float32 vector and its encoded buffer of `nbytes` fit the codec.
 
     Both must have the right dtype and shape, and be contiguous.
 

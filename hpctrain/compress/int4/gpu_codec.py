@@ -16,7 +16,7 @@ _BLOCK_CHUNKS = 1 << 15
 
 
 class GpuInt4Codec(Int4Codec):
-    """Encodes and decodes on the vector's device, so that only messages reach the host. Local."""
+    """Encodes and decodes on the vector's device, so that only messages reach the host."""
 
     kernel = "torch"
 

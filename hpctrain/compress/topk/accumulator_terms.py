@@ -16,7 +16,7 @@ from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
 
 @dataclass(frozen=True)
 class BorrowedGradient:
-    """A float32 gradient vector that is stored in several separate arrays. Local."""
+    """A float32 gradient vector that is stored in several separate arrays."""
 
     parts: dict[int, np.ndarray]
     """The contiguous parts, keyed by their offsets in the vector, in ascending order."""
@@ -43,7 +43,7 @@ class BorrowedGradient:
 
 @dataclass(frozen=True)
 class AccumulatorTerms:
-    """The inputs of one step's accumulator, whose formulas are in `error_feedback.py`. Local.
+    """The inputs of one step's accumulator, whose formulas are in `error_feedback.py`.
 
     All vectors are contiguous and float32. Those that the step does not use are empty.
     """

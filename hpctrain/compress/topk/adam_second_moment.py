@@ -37,7 +37,7 @@ class AdamHyperparams:
 
 
 class AdamSecondMoment:
-    """AdamW's running average of squared gradients, for one contiguous part of the model. Local.
+    """AdamW's running average of squared gradients, for one contiguous part of the model.
 
     With top-k sparsification, it turns the gradient into an AdamW update before the largest
     elements are selected. It is stored on the gradient's device.

@@ -29,7 +29,7 @@ def count_chunked_topk(n: int, chunk: int, density: float) -> int:
 
 
 def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseEntries:
-    """Return the ceil(density * length) elements of largest magnitude in each chunk. Local.
+    """Return the ceil(density * length) elements of largest magnitude in each chunk.
 
     Zeros are never selected, and ties go to the lowest indices.
 
@@ -49,7 +49,7 @@ def select_topk_by_chunk(x_N: np.ndarray, chunk: int, density: float) -> SparseE
 
 
 def select_topk_by_chunk_on_gpu(x_N: Tensor, chunk: int, density: float) -> Tensor:
-    """Return the ascending int64 indices of each chunk's top k. Local.
+    """Return the ascending int64 indices of each chunk's top k.
 
     They match those of `select_topk_by_chunk`, except that ties may be broken differently.
     """
@@ -80,7 +80,7 @@ def add_change_and_select_by_chunk(
     density: float,
     kernel: Literal["numpy", "numba"],
 ) -> tuple[SparseEntries, float]:
-    """Run `add_change` and then `select_topk_by_chunk`; numba does both in one pass. Local.
+    """Run `add_change` and then `select_topk_by_chunk`; numba does both in one pass.
 
     Returns:
         The selected elements of the residual, which are the same for both kernels, and the squared
@@ -114,7 +114,7 @@ def add_change_and_select_by_chunk(
 def add_change(
     residual_N: np.ndarray, decay: float, center_N: np.ndarray, params_N: np.ndarray
 ) -> None:
-    """Set residual = decay * residual + (center - params), for (N,) float32 vectors. Local."""
+    """Set residual = decay * residual + (center - params), for (N,) float32 vectors."""
     for start in range(0, len(residual_N), BLOCK_ELEMENTS):
         block = slice(start, start + BLOCK_ELEMENTS)
         if decay != 1.0:
@@ -124,7 +124,7 @@ def add_change(
 
 @np.errstate(all="ignore")
 def unselected_norm_sq(x_N: np.ndarray, picked: SparseEntries) -> float:
-    """Return the squared norm, in float64, of a vector without its entries `picked`. Local."""
+    """Return the squared norm, in float64, of a vector without its entries `picked`."""
     x_N[picked.indices_K] = 0.0
     norm_sq = float(np.einsum("i,i->", x_N, x_N, dtype=np.float64))
     x_N[picked.indices_K] = picked.values_K

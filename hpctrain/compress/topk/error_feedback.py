@@ -68,7 +68,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
     """Error feedback for top-k on the CPU: unsent gradient elements are kept for later steps.
 
     It holds the residual (the values not yet sent) and the momentum of one gradient shard. Each
-    step selects from the accumulator, residual + lr * update direction. Local.
+    step selects from the accumulator, residual + lr * update direction.
 
     The accumulator is computed during the selection, which reads each block from the cache.
 

@@ -30,7 +30,7 @@ _Handles = Sequence[AsyncOpHandle]
 class GpuErrorFeedback(ResidualBuffers[Tensor], AnyErrorFeedback):
     """Error feedback for top-k on a GPU: unsent gradient elements are kept for later steps.
 
-    It holds the residual (the values not yet sent) and the momentum of one gradient shard. Local.
+    It holds the residual (the values not yet sent) and the momentum of one gradient shard.
 
     The built-in sparse collectives use `device_accumulator` and `subtract_sent_rows`. For custom
     collectives, this class has the interface of `ErrorFeedback`, and copies the requested values to
@@ -325,7 +325,7 @@ class GpuErrorFeedback(ResidualBuffers[Tensor], AnyErrorFeedback):
 
 
 def numpy_to_device(values: np.ndarray, device: torch.device) -> Tensor:
-    """Copy a NumPy array to `device` on the current stream, without blocking the host. Local."""
+    """Copy a NumPy array to `device` on the current stream, without blocking the host."""
     return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
 
 

@@ -66,7 +66,7 @@ NO_ENTRIES = SparseEntries(np.empty(0, np.uint32), np.empty(0, np.float32), fini
 
 
 class TopkSelector:
-    """Selects the k elements of largest magnitude on the CPU, reusing its buffers. Local.
+    """Selects the k elements of largest magnitude on the CPU, reusing its buffers.
 
     Args:
         n: Maximum length of a vector to select from, below 2^32.
@@ -94,7 +94,7 @@ class TopkSelector:
         terms: AccumulatorTerms | None = None,
         weights: SelectionWeights | None = None,
     ) -> SparseEntries:
-        """Return the min(k, number of non-zeros) elements of largest magnitude. Local.
+        """Return the min(k, number of non-zeros) elements of largest magnitude.
 
         Args:
             x_N: float32, contiguous.
@@ -130,7 +130,7 @@ class TopkSelector:
         return self._trim(candidates, k) if candidates.finite else candidates
 
     def accumulate(self, x_N: np.ndarray, terms: AccumulatorTerms) -> bool:
-        """Compute `x_N` from its terms, and return True if it has no inf or NaN. Local."""
+        """Compute `x_N` from its terms, and return True if it has no inf or NaN."""
         return self._find_above_threshold(x_N, _FLOAT32_MAX, terms=terms).finite
 
     def _trim(self, candidates: SparseEntries, k: int) -> SparseEntries:
@@ -230,7 +230,7 @@ def _estimate_topk_threshold(magnitudes: np.ndarray, count: float) -> float:
 
 
 def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
-    """Keep the k entries of largest weighted magnitude; ties go to the lowest indices. Local."""
+    """Keep the k entries of largest weighted magnitude; ties go to the lowest indices."""
     if len(entries.indices_K) <= k:
         return entries
     magnitudes = np.abs(entries.values_K if entries.scores_K is None else entries.scores_K)
@@ -244,7 +244,7 @@ def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
 
 
 class NumpyThresholdScan:
-    """Finds the elements above a threshold with NumPy, in blocks of at most `block`. Local."""
+    """Finds the elements above a threshold with NumPy, in blocks of at most `block`."""
 
     def __init__(self, block: int) -> None:
         self._magnitudes = np.empty(block, np.float32)

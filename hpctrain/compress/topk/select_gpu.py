@@ -25,7 +25,7 @@ class SparseRows:
 
 
 def find_topk_indices(x_N: Tensor, k: int) -> Tensor:
-    """Return the (k,) unordered indices of the largest magnitudes, for 1 <= k <= N. Local.
+    """Return the (k,) unordered indices of the largest magnitudes, for 1 <= k <= N.
 
     Ties go to the lowest indices, as on the CPU. They are common among sums of rounded values, and
     `torch.topk` breaks them in no defined way. Inf and NaN count as the largest. A matrix gives
@@ -43,13 +43,13 @@ def find_topk_indices(x_N: Tensor, k: int) -> Tensor:
 
 
 def select_topk_row(x_N: Tensor, k: int, scores_N: Tensor | None = None) -> SparseRows:
-    """Return the non-zero elements among the k of largest magnitude or score as one row. Local."""
+    """Return the non-zero elements among the k of largest magnitude or score as one row."""
     indices_K = find_topk_indices(x_N if scores_N is None else scores_N, k)
     return take_nonzero_rows(x_N, indices_K.unsqueeze(0))
 
 
 def select_topk_in_rows(x_MN: Tensor, k: int, scores_MN: Tensor | None = None) -> SparseRows:
-    """Return the non-zero elements among the k of largest magnitude or score in each row. Local."""
+    """Return the non-zero elements among the k of largest magnitude or score in each row."""
     n = x_MN.shape[1]
     starts_M1 = torch.arange(0, x_MN.numel(), n, device=x_MN.device).unsqueeze(1)
     columns_MK = find_topk_indices(x_MN if scores_MN is None else scores_MN, k)
@@ -61,7 +61,7 @@ def select_topk_in_rows(x_MN: Tensor, k: int, scores_MN: Tensor | None = None) -
 def take_nonzero_rows(
     x_N: Tensor, indices_MC: Tensor, wanted_MC: Tensor | None = None
 ) -> SparseRows:
-    """Return the non-zero elements at each row's wanted indices, which are unordered. Local."""
+    """Return the non-zero elements at each row's wanted indices, which are unordered."""
     n = len(x_N)
     keep_MC = x_N[indices_MC] != 0.0
     if wanted_MC is not None:

@@ -266,7 +266,7 @@ def add_and_find_above(
     start: int,
     stop: int,
 ) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Set x to the sum of `terms`, if there are any, in [start, stop), and search it. Local.
+    """Set x to the sum of `terms`, if there are any, in [start, stop), and search it.
 
     Returns:
         The elements whose weighted magnitude exceeds `threshold`, and inf and NaN, as consecutive

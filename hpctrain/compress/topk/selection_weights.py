@@ -13,7 +13,7 @@ from hpctrain.state import StridedRange
 
 @dataclass(frozen=True)
 class SelectionWeights:
-    """The top-k ranking weights for a range of the flat vector, which holds M matrices. Local.
+    """The top-k ranking weights for a range of the flat vector, which holds M matrices.
 
     Top-k ranks an element by its magnitude times the factors of its row and its column.
     """

@@ -147,7 +147,7 @@ class SparseMessageBuffer:
     def encode(
         self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
     ) -> np.ndarray:
-        """Write sparse (index, value) pairs and a checksummed header into the buffer. Local.
+        """Write sparse (index, value) pairs and a checksummed header into the buffer.
 
         At most `capacity` pairs fit. Unused bytes are left unchanged.
 
@@ -182,7 +182,7 @@ class SparseMessageBuffer:
         return sent_K
 
     def decode_header(self, step: int, bucket: int) -> SparseMessageHeader:
-        """Validate the message's step, bucket and checksum, and return its header. Local.
+        """Validate the message's step, bucket and checksum, and return its header.
 
         Raises:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
@@ -209,7 +209,7 @@ class SparseMessageBuffer:
         )
 
     def decode(self, step: int, bucket: int) -> tuple[SparseMessageHeader, np.ndarray, np.ndarray]:
-        """Validate the message; return its header, int64 indices and float32 values. Local.
+        """Validate the message; return its header, int64 indices and float32 values.
 
         Raises:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
@@ -301,7 +301,7 @@ class SparseMessageBuffer:
 def split_into_slots(
     memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
 ) -> list[SparseMessageBuffer]:
-    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank. Local."""
+    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank."""
     nbytes = coding.message_nbytes(n, capacity)
     return [SparseMessageBuffer(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
 
@@ -309,7 +309,7 @@ def split_into_slots(
 def seal_messages(
     messages_MB: np.ndarray, step: int, bucket: int, header: SparseMessageHeader
 ) -> None:
-    """Complete the headers of (messages, bytes) that `BatchedSparseCodec` has encoded. Local."""
+    """Complete the headers of (messages, bytes) that `BatchedSparseCodec` has encoded."""
     words = messages_MB.view(np.uint32)
     words[:, _STEP] = step & _UINT32_MASK
     words[:, _BUCKET] = bucket
@@ -322,7 +322,7 @@ def seal_messages(
 def read_headers(
     memory: np.ndarray, step: int, bucket: int, n: int, capacity: int, coding: SparseEncoding
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Validate all messages in a byte buffer at once. Local.
+    """Validate all messages in a byte buffer at once.
 
     Returns:
         An array with one entry per message for each field of `SparseMessageHeader`.

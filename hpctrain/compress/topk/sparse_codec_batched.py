@@ -36,7 +36,7 @@ _VALUE_DTYPES = {"float32": torch.float32, "float16": torch.float16, "bfloat16":
 
 
 class BatchedSparseCodec:
-    """Converts between `SparseRows` and (M, B) uint8 messages on any device. Local.
+    """Converts between `SparseRows` and (M, B) uint8 messages on any device.
 
     Args:
         n: Length of the dense vector.

@@ -28,7 +28,7 @@ class GradientAccumulator:
     Gradients are divided by the number of passes as autograd produces them, which equals dividing
     the loss. A short batch, or a last update with fewer passes, counts less, so that all samples
     have the same weight. Only the last pass communicates. The learning rate is changed only
-    during `optimizer.step()`, so schedulers and checkpoints see the script's own value. Local.
+    during `optimizer.step()`, so schedulers and checkpoints see the script's own value.
 
     Args:
         model: The script's model and optimizer.

@@ -38,7 +38,7 @@ class BatchOptions:
         lr_scaling: Any = None,
         diversity: Any = False,
     ) -> BatchOptions | None:
-        """Check the arguments of `track`; return None if they ask for nothing. Local.
+        """Check the arguments of `track`; return None if they ask for nothing.
 
         Raises:
             UsageError: An argument is wrong, or does not fit the optimizer or the model.
@@ -72,7 +72,7 @@ def fit_policy_to_loader(
 ) -> tuple[BatchTable, int]:
     """Return the policy with its initial batch size, and the samples of one pass of all ranks.
 
-    The initial batch size is that of one pass, unless the script has set `batch_global`. Local.
+    The initial batch size is that of one pass, unless the script has set `batch_global`.
 
     Raises:
         UsageError: The samples of a pass are unknown, or the policy's sizes cannot be reached.

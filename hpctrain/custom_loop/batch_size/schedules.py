@@ -23,7 +23,7 @@ def _step_scheduler(scheduler: LRScheduler, count: int) -> None:
 
 
 class ScheduleFollower:
-    """Steps the schedulers that a loop steps only after updates once per batch instead. Local.
+    """Steps the schedulers that a loop steps only after updates once per batch instead.
 
     A scheduler is taken to step per update if it has advanced after each of the last two updates
     that did not end an epoch. A scheduler that steps once per epoch is thus left alone.

@@ -20,7 +20,7 @@ def plan_measurement(
 ) -> Callable[..., DiversityMeasurement] | None:
     """Check `batch=` and `diversity=`, and return a function that builds them from the loaders.
 
-    Returns None if the arguments ask for nothing. Local.
+    Returns None if the arguments ask for nothing.
 
     Raises:
         UsageError: The arguments do not fit the script; the message names an alternative.

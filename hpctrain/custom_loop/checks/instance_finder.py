@@ -12,7 +12,7 @@ from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 
 class InstanceFinder:
-    """Reports each instance of some classes, or of their subclasses, once. Local."""
+    """Reports each instance of some classes, or of their subclasses, once."""
 
     def __init__(self, *bases: type) -> None:
         self._bases = bases

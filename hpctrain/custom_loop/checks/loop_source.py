@@ -33,7 +33,7 @@ def is_library_frame(frame: FrameType) -> bool:
 
 
 def parse_frame_source(frame: FrameType) -> ast.Module:
-    """Parse the source file of a stack frame; return an empty module if there is none. Local."""
+    """Parse the source file of a stack frame; return an empty module if there is none."""
     return _parse("".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals)))
 
 

@@ -27,7 +27,7 @@ _MAX_NODES = 100
 
 @never_raises
 def detect_unsplittable_loss(thread: int, ranks: int) -> str | None:
-    """Return a warning if the loss would change when the batch is split across ranks. Local.
+    """Return a warning if the loss would change when the batch is split across ranks.
 
     That is the case if it looks like a sum over the batch, or like a contrastive loss. Otherwise
     the result is None. This is a heuristic. `thread` identifies the thread that has called
@@ -50,7 +50,7 @@ def detect_unsplittable_loss(thread: int, ranks: int) -> str | None:
 
 
 def is_sum_over_batch(loss: Tensor) -> bool:
-    """Return True if every term of the loss appears to be a sum over the batch. Local."""
+    """Return True if every term of the loss appears to be a sum over the batch."""
     through = _SUM_PRESERVING_OPS | {"MulBackward0"}  # multiplication by a scalar
     nodes = _walk_autograd_graph([loss.grad_fn], through)
     terms = [node for node in nodes if node.name() not in through]

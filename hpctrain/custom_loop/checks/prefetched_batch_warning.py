@@ -40,7 +40,7 @@ def warn_on_prefetched_batches(
 ) -> Iterator[int]:
     """Yield the step indices, and warn if the loop keeps tensors from one step for the next.
 
-    Such a tensor, usually a prefetched batch, is in no checkpoint and is lost on resume. Local.
+    Such a tensor, usually a prefetched batch, is in no checkpoint and is lost on resume.
 
     Args:
         steps: The step indices that the loop iterates over.

@@ -48,7 +48,7 @@ class _JobStart(NamedTuple):
 
 
 class RestartedDataCheck:
-    """Compares a job's first inputs with those that earlier jobs left in the checkpoint. Local."""
+    """Compares a job's first inputs with those that earlier jobs left in the checkpoint."""
 
     def __init__(self, manager: ResumeManager, *, is_active: bool) -> None:
         self.is_active = is_active

@@ -16,7 +16,7 @@ from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
 
 class ScriptChecks(LoopListener):
-    """Warns about state that a resume would lose, until the run closes. Local."""
+    """Warns about state that a resume would lose, until the run closes."""
 
     def __init__(self, manager: ResumeManager, rank: int) -> None:
         self._state = state = manager.state

@@ -27,7 +27,7 @@ _REMEDY = (
 
 @contextmanager
 def warn_of_unsaved_stream_state(loader: Any, warn: Callable[[str, str], None]) -> Iterator[None]:
-    """Watch one pass over a `DataLoader`, and warn if a later one may not resume exactly. Local.
+    """Watch one pass over a `DataLoader`, and warn if a later one may not resume exactly.
 
     Persistent workers hide their copies of the dataset, so they are reported at once. Other
     workers discard their copies after each pass. Without workers, the dataset's attributes are

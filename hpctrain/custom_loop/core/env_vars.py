@@ -15,7 +15,7 @@ NO_PROCESS_GROUP_TEXT = "each would train alone"
 
 
 def get_initial_working_dir(*, interactive: bool) -> Path:
-    """Return the directory in which the script started, the base of a relative output path. Local.
+    """Return the directory in which the script started, the base of a relative output path.
 
     A script may change its working directory at every start, as Hydra does, and must still find its
     run. Without `hpctrain run`, this is the working directory at `import hpctrain` or at the fork

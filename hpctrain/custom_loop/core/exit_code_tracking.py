@@ -35,7 +35,7 @@ class _ExitCodeRecorder:
 
 
 def patch_exit_to_record_code() -> None:
-    """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded. Local.
+    """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded.
 
     `import hpctrain` calls it, because `sys.exit(main())` looks up the function before it trains.
     `hpctrain run` also sees a plain `raise SystemExit`; otherwise see `record_system_exit`.
@@ -47,7 +47,7 @@ def patch_exit_to_record_code() -> None:
 
 
 def record_system_exit() -> None:
-    """Record the exit code of a `SystemExit` that is propagating out of the training loop. Local.
+    """Record the exit code of a `SystemExit` that is propagating out of the training loop.
 
     The loop's generator must call this when Python closes it during unwinding. The exception cannot
     be found any more once the atexit handlers run.

@@ -34,7 +34,7 @@ _EXAMPLES = {
 
 
 def separate_saved_objects(objects: dict[str, Any], **arguments: Any) -> dict[str, Any]:
-    """Move arguments that are objects with a state into `objects`, and return the others. Local.
+    """Move arguments that are objects with a state into `objects`, and return the others.
 
     Arguments that are None are left out of both.
     """
@@ -55,7 +55,7 @@ def separate_saved_objects(objects: dict[str, Any], **arguments: Any) -> dict[st
 
 
 def check_no_ddp_methods(objects: dict[str, Any]) -> None:
-    """Refuse an exchange or rules among the objects that a handle's `track` is to save. Local."""
+    """Refuse an exchange or rules among the objects that a handle's `track` is to save."""
     for name in objects.keys() & {"exchange", "sync", "groups"}:
         if isinstance(objects[name], (Table, list, str)):
             raise UsageError(
@@ -66,14 +66,14 @@ def check_no_ddp_methods(objects: dict[str, Any]) -> None:
 
 
 def check_argument_type(name: str, value: Any, kind: type) -> None:
-    """Raise `UsageError` with an example unless a method's argument is a `kind`. Local."""
+    """Raise `UsageError` with an example unless a method's argument is a `kind`."""
     if not isinstance(value, kind):
         given = f"the class {value.__name__}" if isinstance(value, type) else f"{value!r:.60}"
         raise UsageError(f"{name}= got {given}. Give it an object such as {_EXAMPLES[name]}")
 
 
 def check_rules(rules: Any) -> tuple[RuleTable, ...]:
-    """Return a rule or a list of rules as a tuple, if they can run in a script. Local.
+    """Return a rule or a list of rules as a tuple, if they can run in a script.
 
     Raises:
         UsageError: One is no rule, has a key that only `hpctrain train` supports, or is out of
@@ -91,7 +91,7 @@ def check_rules(rules: Any) -> tuple[RuleTable, ...]:
 
 
 def check_groups(groups: Any, methods: Sequence[ExchangeConfig | RuleTable]) -> RankGroups:
-    """Return the groups of ranks, by default the nodes. Local.
+    """Return the groups of ranks, by default the nodes.
 
     Raises:
         UsageError: They have another type, or none of the `methods` uses groups.
@@ -116,7 +116,7 @@ def check_groups(groups: Any, methods: Sequence[ExchangeConfig | RuleTable]) -> 
 def list_ineffective_rules(
     rules: Sequence[RuleTable], replica_of: Sequence[int], by_rule: Sequence[Sequence[int]]
 ) -> Iterator[str]:
-    """Yield a warning for each rule whose groups have only one replica each. Local.
+    """Yield a warning for each rule whose groups have only one replica each.
 
     Args:
         rules: The script's rules.
@@ -144,7 +144,7 @@ class DdpMethods:
     groups: RankGroups
 
     def check_scaler(self, scaler: object | None) -> None:
-        """Raise `UsageError` if a rule cannot run beside the script's `GradScaler`. Local."""
+        """Raise `UsageError` if a rule cannot run beside the script's `GradScaler`."""
         for rule in self.rules:
             if scaler is not None and rule.reads_gradient_norm:
                 raise UsageError(f"{type(rule).__name__}(...) {NORM_WITH_SCALER}")
@@ -153,7 +153,7 @@ class DdpMethods:
     def from_arguments(
         cls, exchange: Any = None, sync: Any = (), groups: Any = None
     ) -> DdpMethods | None:
-        """Check the arguments of `track`; return None if they leave DDP as it is. Local.
+        """Check the arguments of `track`; return None if they leave DDP as it is.
 
         Raises:
             UsageError: An argument has a wrong type, or cannot be used in a script.

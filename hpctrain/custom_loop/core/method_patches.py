@@ -18,7 +18,7 @@ _LOCK = threading.Lock()
 
 @contextmanager
 def observe_method(cls: type, name: str, observer: _Observer) -> Iterator[None]:
-    """Inside a `with` block, call `observer(method, self, ...)` in place of a method. Local.
+    """Inside a `with` block, call `observer(method, self, ...)` in place of a method.
 
     The observer must call the method and return its result. It sees the calls of all threads, but
     none that `torch.compile` traces. An inherited method is patched in the class that defines it.

@@ -45,7 +45,7 @@ class MultiOptimizer(Optimizer):
 
 
 def as_single_optimizer(optimizer: Optimizer | Sequence[Optimizer]) -> Optimizer:
-    """Wrap a list of optimizers in a `MultiOptimizer`; return a single optimizer as it is. Local.
+    """Wrap a list of optimizers in a `MultiOptimizer`; return a single optimizer as it is.
 
     Raises:
         UsageError: The list is empty.
@@ -58,10 +58,10 @@ def as_single_optimizer(optimizer: Optimizer | Sequence[Optimizer]) -> Optimizer
 
 
 def unwrap_optimizers(optimizer: Optimizer) -> tuple[Optimizer, ...]:
-    """Return the members of a `MultiOptimizer`, or a single optimizer as a tuple of one. Local."""
+    """Return the members of a `MultiOptimizer`, or a single optimizer as a tuple of one."""
     return optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else (optimizer,)
 
 
 def optimizer_params(optimizer: Optimizer) -> list[nn.Parameter]:
-    """Return the parameters of all of an optimizer's groups, in order. Local."""
+    """Return the parameters of all of an optimizer's groups, in order."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]

@@ -21,7 +21,7 @@ from hpctrain.transport.topology import Topology
 def check_ddp_wrapper(
     ddp: DistributedDataParallel, methods: DdpMethods, world_size: int, scaler: GradScaler | None
 ) -> None:
-    """Raise `UsageError` if hpctrain cannot take over this wrapper's all-reduce. Local."""
+    """Raise `UsageError` if hpctrain cannot take over this wrapper's all-reduce."""
     if has_foreign_comm_hook(ddp):
         raise UsageError(
             "DDP takes one communication hook, and this model has one already. Remove it, or DDP's "
@@ -63,7 +63,7 @@ def list_ineffective_methods(
     *,
     on_cpu: bool,
 ) -> Iterator[str]:
-    """Yield a warning, with a remedy, for each method that does nothing on these ranks. Local.
+    """Yield a warning, with a remedy, for each method that does nothing on these ranks.
 
     Args:
         methods: The script's arguments.

@@ -12,7 +12,7 @@ from hpctrain.exchange import ExchangeConfig
 
 
 def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bool:
-    """Return True if a replica of one rank needs neither DDP's buckets nor the exchange. Local."""
+    """Return True if a replica of one rank needs neither DDP's buckets nor the exchange."""
     # A static graph fails under `no_sync`. With `gradient_as_bucket_view`, skipping the buckets
     # would allocate separate gradients, which take more memory.
     if ddp.static_graph or ddp.gradient_as_bucket_view:
@@ -22,7 +22,7 @@ def can_skip_buckets(ddp: DistributedDataParallel, config: ExchangeConfig) -> bo
 
 @contextmanager
 def skipping_buckets(ddp: DistributedDataParallel) -> Iterator[None]:
-    """Run each forward pass of a `with` block under `no_sync`. Local.
+    """Run each forward pass of a `with` block under `no_sync`.
 
     Between forward passes, `require_backward_grad_sync` keeps the value that the script has set.
     """

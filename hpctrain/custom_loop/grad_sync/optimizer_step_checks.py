@@ -18,8 +18,6 @@ from hpctrain.transport.pinned_memory import AsyncHostCopy
 def check_grads_synced(reducer: GradientReducer, coordinator: BackwardCoordinator) -> None:
     """Check that the gradients were averaged over all ranks before an optimizer applies them.
 
-    Local.
-
     Raises:
         UsageError: The gradients were not averaged.
     """
@@ -104,7 +102,7 @@ class NonFiniteGradGuard:
 
 
 def check_model_and_optimizer(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
-    """Check that the model has no DDP wrapper and owns all of the optimizer's parameters. Local.
+    """Check that the model has no DDP wrapper and owns all of the optimizer's parameters.
 
     Raises:
         UsageError: The message says what to pass instead.

@@ -31,13 +31,13 @@ _DDP_ERROR_MESSAGE = (
 
 
 def check_no_ddp_wrapper(model: nn.Module) -> None:
-    """Raise `UsageError` if the model is, or contains, a DDP wrapper over several ranks. Local."""
+    """Raise `UsageError` if the model is, or contains, a DDP wrapper over several ranks."""
     if any(map(_is_multi_rank_ddp, model.modules())):
         raise UsageError(_DDP_ERROR_MESSAGE)
 
 
 def forbid_ddp_wrapping(updates: UpdateHooks) -> ExitStack:
-    """Install hooks that raise `UsageError` if a DDP wrapper is put around the model. Local.
+    """Install hooks that raise `UsageError` if a DDP wrapper is put around the model.
 
     A wrapper that is created later is refused in its constructor. One that exists already cannot be
     found from the model, and is refused in the first forward pass.

@@ -13,7 +13,7 @@ from hpctrain.errors import warn_user
 def confirm_methods(
     model: CheckpointedModel | None, measurement: Mapping[str, Any], n_ranks: int
 ) -> None:
-    """Print a model's exchange and rules, `batch=` and `diversity=`, if there are any. Local."""
+    """Print a model's exchange and rules, `batch=` and `diversity=`, if there are any."""
     parts = []
     if model and model.exchange_config:
         parts.append(f"exchange {_as_call(model.exchange_config)}")
@@ -30,7 +30,7 @@ def confirm_methods(
 
 
 def describe_rules(model: CheckpointedModel) -> str:
-    """Return a model's rules with the settings that they use now, or "" without rules. Local."""
+    """Return a model's rules with the settings that they use now, or "" without rules."""
     if model.synchronizer is None:
         return ""
     rules = model.synchronizer.rules.resolve(model.rule_configs)

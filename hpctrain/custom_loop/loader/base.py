@@ -111,7 +111,7 @@ class PositionTrackingLoader(ABC):
 
     @property
     def global_batch_size(self) -> int | None:
-        """The samples of a full batch on all ranks together; None if that is not fixed. Local."""
+        """The samples of a full batch on all ranks together; None if that is not fixed."""
         size = self._fingerprint.batch_size
         return None if size is None else size * self._batches_per_step
 
@@ -136,15 +136,12 @@ class PositionTrackingLoader(ABC):
 
     @property
     def batch(self) -> int:
-        """Number of batches consumed in the current epoch, including those before a resume.
-
-        Local.
-        """
+        """Number of batches consumed in the current epoch, including those before a resume."""
         return math.ceil(self._consumed / self._batches_per_step)
 
     @property
     def first_batch(self) -> int:
-        """Index within the epoch of the first batch that a new loop over the loader gets. Local.
+        """Index within the epoch of the first batch that a new loop over the loader gets.
 
         It is 0 except in a resumed epoch, so `enumerate(loader, loader.first_batch)` counts as an
         uninterrupted run does.
@@ -157,7 +154,7 @@ class PositionTrackingLoader(ABC):
 
     @property
     def length(self) -> int | None:
-        """Number of batches in an epoch, or None if the loader has no length. Local."""
+        """Number of batches in an epoch, or None if the loader has no length."""
         try:
             return len(self)
         except (TypeError, NotImplementedError):
@@ -165,16 +162,16 @@ class PositionTrackingLoader(ABC):
 
     @property
     def is_exhausted(self) -> bool:
-        """True if the loader is known to have yielded the last batch of this epoch. Local."""
+        """True if the loader is known to have yielded the last batch of this epoch."""
         return self.length is not None and self.batch >= self.length
 
     @property
     def is_iterating(self) -> bool:
-        """True while a training loop is in the middle of a pass over the loader. Local."""
+        """True while a training loop is in the middle of a pass over the loader."""
         return self._active_reader is not None
 
     def begin_iteration(self) -> None:
-        """Count passes anew, because a loop over `epochs` or `steps` has moved on. Local."""
+        """Count passes anew, because a loop over `epochs` or `steps` has moved on."""
         self.end_epoch_if_abandoned()
         self.passes_in_iteration = 0
         self._passes_to_skip = 0
@@ -183,22 +180,22 @@ class PositionTrackingLoader(ABC):
             self._endless = self.is_iterating  # an open iterator outlives the loop's iterations
 
     def skip_passes(self, count: int) -> None:
-        """Make the next passes yield nothing, because an earlier job has completed them. Local."""
+        """Make the next passes yield nothing, because an earlier job has completed them."""
         self._passes_to_skip = count
 
     def infer_passes_in_iteration(self, *, has_loops: bool) -> None:
-        """Set `passes_in_iteration` after restoring an old checkpoint that lacks it. Local."""
+        """Set `passes_in_iteration` after restoring an old checkpoint that lacks it."""
         self.passes_in_iteration = 0 if has_loops else self.num_passes
 
     def exclude_pass_from_iteration(self) -> None:
-        """Do not skip the current pass after a resume. Local.
+        """Do not skip the current pass after a resume.
 
         Among zipped or nested loaders, this applies to all but the one that was read first.
         """
         self._counts_in_iteration = False
 
     def prepare_for_checkpoint(self, *, is_read_by_steps: bool) -> None:
-        """End an abandoned pass, and note whether a resume must repeat the last batch. Local.
+        """End an abandoned pass, and note whether a resume must repeat the last batch.
 
         The batch is repeated if the training steps read other loaders inside a loop over this one.
         """
@@ -223,7 +220,7 @@ class PositionTrackingLoader(ABC):
             self._end_or_continue_open_pass(sys._getframe(2))
 
     def note_loop_end(self) -> None:
-        """Record whether a resumed loop has ended without continuing the restored pass. Local."""
+        """Record whether a resumed loop has ended without continuing the restored pass."""
         self._was_left_open = self._is_resuming and self._consumed > 0
 
     def _end_or_continue_open_pass(self, caller: FrameType) -> None:
@@ -294,7 +291,7 @@ class PositionTrackingLoader(ABC):
             self.after_pass()
 
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
-        """Set the function to call before each batch, where checkpoints are taken. Local.
+        """Set the function to call before each batch, where checkpoints are taken.
 
         This starts the tracking of the loader; None stops it.
         """
@@ -308,12 +305,12 @@ class PositionTrackingLoader(ABC):
         return (batch for batch, _ in islice(self._iter_batches(0), self._peek_size))
 
     def end_epoch_early(self) -> None:
-        """Count the current epoch as finished, even though its iterator may still exist. Local."""
+        """Count the current epoch as finished, even though its iterator may still exist."""
         self._active_reader = None
         self.end_epoch_if_abandoned()
 
     def end_epoch_if_abandoned(self) -> None:
-        """Count an epoch as finished if the training loop has left it with `break`. Local.
+        """Count an epoch as finished if the training loop has left it with `break`.
 
         The next iteration over the loader then starts from the beginning.
         """
@@ -394,7 +391,7 @@ class PositionTrackingLoader(ABC):
         self._fingerprint.reset_sample_order()
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the data loader's position (epoch and batch) for a checkpoint. Local."""
+        """Return the data loader's position (epoch and batch) for a checkpoint."""
         held = self.num_prefetched + self.lookahead.num_held
         in_use = 1 if self._batch_in_use else 0
         untrained = (in_use + held) * self._batches_per_step
@@ -417,7 +414,7 @@ class PositionTrackingLoader(ABC):
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the data loader's position, so that it continues at the saved batch. Local."""
+        """Restore the data loader's position, so that it continues at the saved batch."""
         self.restored_state = state
         self.num_passes = state["passes"]
         self.passes_in_iteration = state["done"]
@@ -431,7 +428,7 @@ class PositionTrackingLoader(ABC):
         self._epochs.restore_saved_epochs(state.get("epochs", {}))
 
     def resume_at(self, batch: int) -> None:
-        """Make the restored epoch continue after this number of batches. Local."""
+        """Make the restored epoch continue after this number of batches."""
         self._consumed = batch * self._batches_per_step
 
     def _adapt_to_changed_sizes(self, state: dict[str, Any]) -> None:

@@ -87,7 +87,7 @@ _HOOK = _ProfileHook()
 
 
 class DeliveryProbe:
-    """Records how many batches had been fetched each time the loop received one. Local."""
+    """Records how many batches had been fetched each time the loop received one."""
 
     def __init__(self) -> None:
         self.num_fetched = 0

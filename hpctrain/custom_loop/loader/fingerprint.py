@@ -19,7 +19,7 @@ _LABELS = {"batch size": "batch size", "samples": "dataset length", "batches": "
 
 
 class LoaderChangeDetector:
-    """Warns if a data loader's sizes or sample order have changed since the checkpoint. Local.
+    """Warns if a data loader's sizes or sample order have changed since the checkpoint.
 
     The sizes are recorded when `track` is called, so a script may change them during training.
 

@@ -39,7 +39,7 @@ class RankBatchSampler:
 
 
 def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
-    """Yield a loader's batches, from worker processes that ignore the job's stop signals. Local."""
+    """Yield a loader's batches, from worker processes that ignore the job's stop signals."""
     with shield_workers_from_signals():
         iterator = iter(loader)
         # A generator starts the workers only when its first batch is requested.
@@ -52,7 +52,7 @@ def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
 
 
 def has_custom_iter_method(loader: DataLoader[Any]) -> bool:
-    """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`. Local."""
+    """Return True if a `DataLoader` subclass overrides `__iter__` or `_get_iterator`."""
     methods = [getattr(type(loader), n, None) for n in ("__iter__", torch_compat.GET_ITERATOR)]
     return any(m and m.__module__.partition(".")[0] not in _STANDARD_PACKAGES for m in methods)
 
@@ -60,7 +60,7 @@ def has_custom_iter_method(loader: DataLoader[Any]) -> bool:
 def make_per_rank_dataloader(
     loader: DataLoader[Any], sampler: RankBatchSampler, seed: int
 ) -> DataLoader[Any]:
-    """Return a copy of a `DataLoader` that loads only this rank's part of each batch. Local.
+    """Return a copy of a `DataLoader` that loads only this rank's part of each batch.
 
     The indices come from `sampler`, and random transforms are seeded for each sample.
     """

@@ -95,7 +95,7 @@ class ResumableLoader(PositionTrackingLoader):
 
     @property
     def global_batch_size(self) -> int | None:
-        """The samples of a full batch on all ranks together; None if that is not fixed. Local."""
+        """The samples of a full batch on all ranks together; None if that is not fixed."""
         if hasattr(self._loader, "total_batch_size"):  # Accelerate may split the batches
             with suppress(AttributeError, TypeError):
                 return int(self._loader.total_batch_size)
@@ -105,7 +105,7 @@ class ResumableLoader(PositionTrackingLoader):
     def set_batch_callback(self, callback: Callable[[], None] | None) -> None:
         """Patch the script's `DataLoader` to count its batches and call `callback` before each.
 
-        The loader's class is replaced by a subclass; None restores the original class. Local.
+        The loader's class is replaced by a subclass; None restores the original class.
         """
         super().set_batch_callback(callback)
         while self._undo:
@@ -254,7 +254,7 @@ class ResumableLoader(PositionTrackingLoader):
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's position in the data and its sampler's state, for a checkpoint.
 
-        The state of a torchdata `StatefulDataLoader` is included. Local.
+        The state of a torchdata `StatefulDataLoader` is included.
         """
         loader_state = self._saved_state
         iterator = getattr(self._source, torch_compat.PERSISTENT_ITERATOR, None)
@@ -272,7 +272,7 @@ class ResumableLoader(PositionTrackingLoader):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the data loader's position, so that it continues at the saved batch. Local."""
+        """Restore the data loader's position, so that it continues at the saved batch."""
         super().load_state_dict(state)
         self._yields_all = state[_YIELDS_ALL_KEY]
         self._yields_all_known = state[_YIELDS_ALL_KNOWN_KEY]

@@ -38,7 +38,7 @@ _Snapshot = dict[str, tuple[Any, bytes]]
 
 
 class SamplerAttributeState:
-    """Checkpoints the attributes that a loader and its nested samplers change while running. Local.
+    """Checkpoints the attributes that a loader and its nested samplers change while running.
 
     Only attributes that differ from their initial values are saved, so the script can still change
     its settings between attempts.
@@ -149,7 +149,7 @@ class ResumableSamplerIterator(Iterator[Any]):
     """Iterates over a `DataLoader`'s sampler for one epoch, which may be resumed in the middle.
 
     It skips the batches that were consumed before the checkpoint, and seeds the random transforms
-    of each remaining batch. Local.
+    of each remaining batch.
 
     Args:
         seed: The epoch's seed, from which the seeds of its batches are derived.

@@ -12,7 +12,7 @@ from typing import Any
 class SamplerEpochTracker:
     """Restores the value last passed to `set_epoch` of a sampler or dataset after a resume.
 
-    If the script's own epoch counter has restarted, later values are corrected too. Local.
+    If the script's own epoch counter has restarted, later values are corrected too.
 
     Args:
         loader: The `DataLoader` as the script created it.

@@ -1,4 +1,4 @@
-"""Finds a script's random generators, and reads, sets and seeds those of any library. Local."""
+"""Finds a script's random generators, and reads, sets and seeds those of any library."""
 
 from __future__ import annotations
 

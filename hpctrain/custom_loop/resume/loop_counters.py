@@ -17,7 +17,7 @@ class ResumableLoopCounters:
     """The positions of a script's epoch and step loops, saved so that a resume continues them.
 
     The loops are numbered in the order in which they start. A nested loop restarts with each
-    iteration of the outer one. Local.
+    iteration of the outer one.
 
     Args:
         loaders: The tracked loaders that these loops iterate over.

@@ -40,7 +40,7 @@ class LoopIndexConverter:
     def convert(
         self, index: int, old_end: int, end: int, *, is_nested: bool, may_be_extended: bool
     ) -> int:
-        """Return the index for `ScheduleRescaler.convert_loop_index`. Local.
+        """Return the index for `ScheduleRescaler.convert_loop_index`.
 
         With `may_be_extended`, a later end of a finished outer loop asks for more training.
         """

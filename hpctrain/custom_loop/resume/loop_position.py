@@ -47,12 +47,12 @@ class LoopPosition:
 
     @property
     def samples(self) -> int:
-        """The number of samples trained on by all ranks, including those before a resume. Local."""
+        """The number of samples trained on by all ranks, including those before a resume."""
         return sum(loader.samples for loader in self.loaders.values())
 
     @property
     def epoch(self) -> float:
-        """The number of epochs trained so far, as a fraction, in the first data loader. Local.
+        """The number of epochs trained so far, as a fraction, in the first data loader.
 
         Without a loader it is the index of the `epochs` loop, or 0 if there is none.
         """
@@ -68,12 +68,12 @@ class LoopPosition:
         return self.loops.record(), loaders
 
     def has_read_last_batch(self, loader: PositionTrackingLoader) -> bool:
-        """Return True if this is the first loader, and it has ended the last epoch. Local."""
+        """Return True if this is the first loader, and it has ended the last epoch."""
         is_last_epoch = self.counts_epochs and self.loops.is_last_iteration
         return is_last_epoch and loader is next(iter(self.loaders.values())) and loader.is_exhausted
 
     def next_batch_is_last(self, loader: PositionTrackingLoader | None) -> bool:
-        """Return True before the last batch of `epochs`, or the last iteration of `steps`. Local.
+        """Return True before the last batch of `epochs`, or the last iteration of `steps`.
 
         `loader` is the loader that is about to yield, or None at the start of an iteration.
         """

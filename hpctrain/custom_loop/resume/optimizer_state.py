@@ -154,7 +154,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
 
 
 class OptimizerWrapperState:
-    """Saves the state that an optimizer wrapper adds to its inner optimizer's. Local."""
+    """Saves the state that an optimizer wrapper adds to its inner optimizer's."""
 
     def __init__(self, wrapper: Any, inner: torch.optim.Optimizer) -> None:
         self._wrapper = wrapper

@@ -25,7 +25,7 @@ from hpctrain.data.loading.worker_signals import IgnoreStopSignals, start_shield
 
 
 class PersistentWorkerStarts:
-    """Remembers which loaders have started their persistent workers during a run. Local."""
+    """Remembers which loaders have started their persistent workers during a run."""
 
     def __init__(self) -> None:
         self._thread = threading.get_ident()

@@ -17,10 +17,7 @@ from hpctrain.state import CONTENT, Placed, State
 
 
 class DictAsStateful:
-    """Wraps a plain dictionary in `state_dict()` and `load_state_dict()`, to checkpoint it.
-
-    Local.
-    """
+    """Wraps a plain dictionary in `state_dict()` and `load_state_dict()`, to checkpoint it."""
 
     def __init__(self, entries: dict[Any, Any]) -> None:
         self._entries = entries
@@ -36,7 +33,7 @@ class DictAsStateful:
 
 
 class AttributesAsStateful:
-    """Wraps an object that has no `state_dict()`, so that it can be checkpointed. Local.
+    """Wraps an object that has no `state_dict()`, so that it can be checkpointed.
 
     The object is a random generator, a dataclass or the state of a DDP communication hook.
     """

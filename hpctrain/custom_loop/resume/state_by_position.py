@@ -22,7 +22,7 @@ def refuse(
     parameters: Mapping[str, Tensor],
     reordering: str,
 ) -> None:
-    """Raise `ConfigError` if a component holds state for the parameters by position. Local.
+    """Raise `ConfigError` if a component holds state for the parameters by position.
 
     Args:
         parts: The components of the checkpoint.

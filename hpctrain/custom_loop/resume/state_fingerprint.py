@@ -10,7 +10,7 @@ from hpctrain.state import State
 
 
 def fingerprint_states(states: Collection[State]) -> object:
-    """Return a value that changes with any counter, and any tensor's bits or layout. Local.
+    """Return a value that changes with any counter, and any tensor's bits or layout.
 
     The tensors' version counters would be cheaper, but they miss changes through `.data`.
     """

@@ -42,7 +42,7 @@ class _Pass:
 
 
 class UntrackedLoaders:
-    """Records and replays how loaders change the generators between a mark and a step. Local."""
+    """Records and replays how loaders change the generators between a mark and a step."""
 
     def __init__(self, find_generators: Callable[[], dict[str, Any]]) -> None:
         self._find_generators = find_generators

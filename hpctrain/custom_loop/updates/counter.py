@@ -21,7 +21,7 @@ from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, Upda
 
 
 class UpdateCounter:
-    """Calls one function when an update begins, and one when it ends. Local.
+    """Calls one function when an update begins, and one when it ends.
 
     Args:
         hooks: The hooks on the model's optimizers.
@@ -124,7 +124,7 @@ class UpdateCounter:
 def call_after_updates(
     hooks: UpdateHooks, stage: Stage, listener: Callable[[], None]
 ) -> Callable[[], None]:
-    """Call `listener` after each update, and return a function that unregisters it. Local."""
+    """Call `listener` after each update, and return a function that unregisters it."""
     counter = UpdateCounter(hooks, lambda: None, listener)
     return hooks.subscribe(
         stage, {Event.STEP_CALLED: counter.before_step, Event.AFTER_UPDATE: counter.after_step}

@@ -101,7 +101,7 @@ class _ScalerCall(threading.local):
 
 
 class UpdateHooks:
-    """Reports what the loop does with the gradients and the optimizers of one model. Local.
+    """Reports what the loop does with the gradients and the optimizers of one model.
 
     An optimizer that hpctrain was not given is reported too, from its first step on, if it holds a
     parameter of the model.

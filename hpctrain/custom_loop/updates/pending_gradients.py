@@ -18,7 +18,7 @@ from hpctrain.params.dtensor import local_shard
 
 
 class GradientStamp:
-    """Identifies a gradient tensor and its version, without keeping it alive. Local."""
+    """Identifies a gradient tensor and its version, without keeping it alive."""
 
     def __init__(self, gradient: Tensor) -> None:
         self._tensor = weakref.ref(gradient)
@@ -35,7 +35,7 @@ class GradientStamp:
 
 
 def have_zero_gradients(parameters: Iterable[Tensor]) -> bool:
-    """Return True if all gradients are None or zero. Local; it waits for a GPU."""
+    """Return True if all gradients are None or zero. It waits for a GPU."""
     gradients = (p.grad for p in parameters if p.grad is not None)
     return not any(grad_as_dense_real(local_shard(gradient)).any() for gradient in gradients)
 

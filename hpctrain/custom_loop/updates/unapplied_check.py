@@ -111,7 +111,7 @@ class UnappliedGradDetector:
 
 
 def evenly_spaced_parameters(optimizer: Optimizer) -> list[nn.Parameter]:
-    """Return an evenly spaced subset of an optimizer's trainable parameters. Local.
+    """Return an evenly spaced subset of an optimizer's trainable parameters.
 
     Parameters that have a gradient are preferred.
     """

@@ -41,7 +41,7 @@ class Preprocessing:
 
 
 class ChannelArray:
-    """The inputs or the targets (N, *shape) of a dataset, with their channels first. Local.
+    """The inputs or the targets (N, *shape) of a dataset, with their channels first.
 
     Raises:
         DataError: The arrays of a list have shapes that cannot be stacked.

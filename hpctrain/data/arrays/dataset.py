@@ -42,7 +42,7 @@ class Pairs:
 
 
 class OnDiskArrayDataset:
-    """The pairs (inputs[row], targets[row + lead]), which are read on demand. Local.
+    """The pairs (inputs[row], targets[row + lead]), which are read on demand.
 
     An input consists of `history` rows. No pair spans an interruption of the time coordinate.
     """

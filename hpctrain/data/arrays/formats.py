@@ -36,7 +36,7 @@ _OTHER_FORMATS = {
 
 
 class ArrayFile(ABC):
-    """An open file of named arrays. Local."""
+    """An open file of named arrays."""
 
     def __init__(self, path: Path, content: Any) -> None:
         self.path = path
@@ -239,7 +239,7 @@ class _ZarrStore(ArrayFile):
 
 
 def open_array_file(path: Path) -> ArrayFile:
-    """Open a file or a Zarr store, detecting the format from its content. Local.
+    """Open a file or a Zarr store, detecting the format from its content.
 
     Raises:
         DataError: It has another format, or cannot be read.

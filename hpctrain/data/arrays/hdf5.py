@@ -20,7 +20,7 @@ _OTHER_OPEN_FILES = 128
 
 
 def open_hdf5(path: Path) -> Any:
-    """Open an HDF5 file for reading, without the lock that some file systems refuse. Local."""
+    """Open an HDF5 file for reading, without the lock that some file systems refuse."""
     return import_reader("h5py", path).File(path, "r", locking=False)
 
 
@@ -100,7 +100,7 @@ def read_plain_numbers(dataset: Any) -> np.ndarray | None:
 
 
 def read_by_chunk(dataset: Any, rows_per_chunk: int, rows: Any) -> Any:
-    """Read ascending rows with one call for each chunk that they touch. Local.
+    """Read ascending rows with one call for each chunk that they touch.
 
     For a list of rows, HDF5 visits every chunk between the first row and the last.
     """
@@ -119,7 +119,7 @@ def read_by_chunk(dataset: Any, rows_per_chunk: int, rows: Any) -> Any:
 
 
 def load_filters(dataset: Any, name: str) -> None:
-    """Make a dataset's compression available, such as Blosc, or raise BackendError. Local."""
+    """Make a dataset's compression available, such as Blosc, or raise BackendError."""
     is_available = import_reader("h5py", name).h5z.filter_avail
     properties = dataset.id.get_create_plist()
     for index in range(properties.get_nfilters()):
@@ -135,7 +135,7 @@ def load_filters(dataset: Any, name: str) -> None:
 
 
 def check_virtual_sources(dataset: Any, name: str) -> None:
-    """Raise DataError if HDF5 would silently return fill values for a virtual dataset. Local."""
+    """Raise DataError if HDF5 would silently return fill values for a virtual dataset."""
     if not dataset.is_virtual:
         return
     sources = {(source.file_name, source.dset_name) for source in dataset.virtual_sources()}

@@ -49,7 +49,7 @@ class Inspection:
 def inspect_variables(
     config: ArrayFiles, names: Mapping[str, Names], *, predicts: bool = False
 ) -> Inspection:
-    """Describe the arrays that `names` gives for keys such as "inputs". Local.
+    """Describe the arrays that `names` gives for keys such as "inputs".
 
     Raises:
         DataError: A file or array is missing, holds no numbers, or does not fit the others.

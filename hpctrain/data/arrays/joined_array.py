@@ -51,7 +51,7 @@ class OpenFiles:
 
 
 class JoinedArray:
-    """The array FILE:NAME, joined over the files of its pattern and put in order. Local."""
+    """The array FILE:NAME, joined over the files of its pattern and put in order."""
 
     def __init__(self, name: str, variable: Variable, files: OpenFiles) -> None:
         self.name = name

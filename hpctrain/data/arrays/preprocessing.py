@@ -22,14 +22,14 @@ _LABELS_PER_READ = 1 << 20
 
 
 def has_class_labels(config: ArrayFiles, targets: list[Variable]) -> bool:
-    """Return True if the targets are classes or tokens, and not quantities. Local."""
+    """Return True if the targets are classes or tokens, and not quantities."""
     if config.task not in (None, "own"):
         return config.task != "regression"
     return isinstance(config.targets, str) and np.dtype(targets[0].dtype).kind in "biu"
 
 
 def find_channels_last(config: ArrayFiles, variables: Mapping[str, list[Variable]]) -> list[str]:
-    """Return those of "inputs" and "targets" to which `data.channels_last` applies. Local.
+    """Return those of "inputs" and "targets" to which `data.channels_last` applies.
 
     Raises:
         ConfigError: There is no axis to move.
@@ -55,7 +55,7 @@ def find_channels_last(config: ArrayFiles, variables: Mapping[str, list[Variable
 def plan_inputs(
     config: ArrayFiles, splits: list[ChannelArray], rows: np.ndarray
 ) -> Statistics | None:
-    """Set the inputs' preprocessing, and return their statistics if any were measured. Local.
+    """Set the inputs' preprocessing, and return their statistics if any were measured.
 
     Args:
         config: The [data] section.
@@ -84,7 +84,7 @@ def plan_inputs(
 
 
 def may_be_ids(config: ArrayFiles, inputs: list[ChannelArray]) -> bool:
-    """Return True if the inputs could be meant for an embedding. Local."""
+    """Return True if the inputs could be meant for an embedding."""
     may_be_tokens = config.task in (None, "language") and config.n_outputs is not None
     needs_floats = config.standardize or (config.is_for_built_in_model and not may_be_tokens)
     return not needs_floats and all(array.dtype.kind in "iu" for array in inputs)
@@ -93,7 +93,7 @@ def may_be_ids(config: ArrayFiles, inputs: list[ChannelArray]) -> bool:
 def plan_targets(
     config: ArrayFiles, splits: list[ChannelArray], rows: np.ndarray
 ) -> Statistics | None:
-    """Set the preprocessing of the targets, like `plan_inputs`. Local."""
+    """Set the preprocessing of the targets, like `plan_inputs`."""
     train = splits[0]
     has_gaps = any(array.declares_gaps for array in splits)
     are_labels = has_class_labels(config, [array.variable for array in train.arrays])
@@ -125,7 +125,7 @@ def _choose_gap_label(config: ArrayFiles, splits: list[ChannelArray]) -> int:
 
 
 def may_have_unlabeled_samples(targets: ChannelArray) -> bool:
-    """Return True if some class labels may be missing. Local.
+    """Return True if some class labels may be missing.
 
     Per-pixel label maps are not read. They are assumed to have gaps if they declare a fill value.
     """

@@ -67,7 +67,7 @@ def open_array_datasets(
     test_targets: Names,
     reading: dict[str, Any] | None = None,
 ) -> tuple[OnDiskArrayDataset, OnDiskArrayDataset | None]:
-    """Open the array files and return (training set, validation set or None). Local.
+    """Open the array files and return (training set, validation set or None).
 
     `reading` comes from `describe_arrays` or `inspect_arrays`. Without it, values are only decoded.
 
@@ -129,7 +129,7 @@ def _names_by_key(
 
 
 def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
-    """Build the `reading` argument of `open_array_datasets` from file headers alone. Local."""
+    """Build the `reading` argument of `open_array_datasets` from file headers alone."""
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
     return _plan_reading(config, inspect_variables(config, names).variables).to_json()
 
@@ -152,12 +152,12 @@ def _plan_reading(config: ArrayFiles, variables: dict[str, list[Variable]]) -> _
 
 
 def check_arrays(config: ArrayFiles) -> list[str]:
-    """Inspect the files as a run does, but call none of the user's code. Return warnings. Local."""
+    """Inspect the files as a run does, but call none of the user's code. Return warnings."""
     return list(_survey(config).inspection.warnings.values())
 
 
 def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
-    """Read the headers and some values, and return the `inspection` for `load_arrays`. Local."""
+    """Read the headers and some values, and return the `inspection` for `load_arrays`."""
     survey = _survey(config)
     train = survey.splits[0]
     inputs = [dataset.input_array for dataset in survey.splits]
@@ -283,7 +283,7 @@ def _looks_channels_last(shape: tuple[int, ...]) -> bool:
 
 
 def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) -> DataSets:
-    """Open the inspected arrays on this rank, and start its data-loading processes. Local."""
+    """Open the inspected arrays on this rank, and start its data-loading processes."""
     factory, arguments = config.get_dataset_factory()
     train, test = factory(*arguments)
     rows = _split_pairs(config, train, test)[:2]

@@ -33,7 +33,7 @@ class Statistics(NamedTuple):
 
 
 def sample_input_rows(dataset: OnDiskArrayDataset, training: Rows) -> np.ndarray:
-    """Return the ascending input rows of some training pairs, the same for every seed. Local.
+    """Return the ascending input rows of some training pairs, the same for every seed.
 
     They are random, because evenly spaced rows could all fall into one season.
     """
@@ -44,7 +44,7 @@ def sample_input_rows(dataset: OnDiskArrayDataset, training: Rows) -> np.ndarray
 
 
 def measure_statistics(array: ChannelArray, rows: np.ndarray) -> Statistics:
-    """Compute the statistics of the given ascending rows, ignoring gaps. Local.
+    """Compute the statistics of the given ascending rows, ignoring gaps.
 
     Blocks are merged as in Chan, Golub and LeVeque (1979), which keeps the variance accurate
     where the mean is large.

@@ -44,7 +44,7 @@ def import_reader(module: str, name: object) -> Any:
 
 @dataclass
 class StoredArray:
-    """An open array (N, ...) in any format. Local."""
+    """An open array (N, ...) in any format."""
 
     name: str
     """FILE:NAME, for messages."""

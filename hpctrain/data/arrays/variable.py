@@ -116,7 +116,7 @@ def as_list(names: Names) -> list[str]:
 
 
 def check_equal_lengths(names: Sequence[str], variables: Sequence[Variable]) -> None:
-    """Raise DataError unless the arrays have equally many rows. Local."""
+    """Raise DataError unless the arrays have equally many rows."""
     n_rows = sum(variables[0].rows)
     for name, variable in zip(names, variables, strict=True):
         if sum(variable.rows) != n_rows:

@@ -54,7 +54,7 @@ GpuCopy = PendingGpuCopy | DeferredGpuCopy
 
 
 class AsyncGpuCopier:
-    """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread. Local.
+    """Copies micro-batches to a GPU on a dedicated CUDA stream. Usable from any thread.
 
     Args:
         device: The target GPU.

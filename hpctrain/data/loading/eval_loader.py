@@ -17,7 +17,7 @@ from hpctrain.data.spec import CompactDataset, Samples
 def iter_eval_batches(
     samples: Samples, parts: Sequence[np.ndarray], device: torch.device, processes: int
 ) -> Iterator[tuple[BatchData, BatchData]]:
-    """Yield one validation batch (inputs, targets) for each index array, in order. Local.
+    """Yield one validation batch (inputs, targets) for each index array, in order.
 
     As in training, batches are copied to a GPU in their compact stored form, from pinned memory,
     each while the previous one is being evaluated.

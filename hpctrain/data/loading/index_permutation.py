@@ -12,7 +12,7 @@ _ROUNDS = 8
 
 
 class IndexPermutation:
-    """A permutation of 0..n-1, chosen by `rng`, that can be sliced like an array. Local."""
+    """A permutation of 0..n-1, chosen by `rng`, that can be sliced like an array."""
 
     def __init__(self, n: int, rng: np.random.Generator) -> None:
         self._n = n

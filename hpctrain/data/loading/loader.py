@@ -21,7 +21,7 @@ from hpctrain.state import State, shard_bounds
 
 @dataclass
 class MicroBatches:
-    """One rank's batch for a step, iterated as micro-batches for gradient accumulation. Local.
+    """One rank's batch for a step, iterated as micro-batches for gradient accumulation.
 
     Micro-batches are as equal in size as possible: a remainder could be a single sample, which
     batch normalization cannot handle.
@@ -57,7 +57,7 @@ class MicroBatches:
         yield pending.wait()
 
     def prefetch_first_to_gpu(self) -> GpuCopy:
-        """Start copying the first micro-batch to the GPU, unless already started. Local."""
+        """Start copying the first micro-batch to the GPU, unless already started."""
         if self.first_transfer is None:
             assert self.copier is not None
             self.first_transfer = self.copier.start_copy_to_gpu(*self._get_micro_batch(0))
@@ -68,11 +68,11 @@ class MicroBatches:
         return self.inputs[rows], self.targets[rows]
 
     def host_batches(self) -> list[tuple[BatchData, BatchData]]:
-        """Return all samples in host memory, in as few (inputs, targets) as possible. Local."""
+        """Return all samples in host memory, in as few (inputs, targets) as possible."""
         return [(self.inputs, self.targets)]
 
     def is_finite(self, *, has_gaps: bool = False) -> bool:
-        """Return True if the batch has no inf or NaN. Local.
+        """Return True if the batch has no inf or NaN.
 
         With `has_gaps`, NaN in the targets marks a missing value and is allowed.
         """
@@ -85,7 +85,7 @@ class MicroBatches:
         return all(bool(tensor.isfinite().all()) for tensor in tensors)
 
     def as_two_micro_batches(self) -> MicroBatches:
-        """Return the same batch, divided into two micro-batches of about equal size. Local."""
+        """Return the same batch, divided into two micro-batches of about equal size."""
         return replace(self, size=math.ceil(len(self.targets) / 2), first_transfer=None)
 
 
@@ -139,7 +139,7 @@ Result = TypeVar("Result")
 def map_with_prefetch(
     load: Callable[[Key], Result], keys: Sequence[Key], processes: int
 ) -> Iterator[Result]:
-    """Yield `load(key)` for each key in order, loading ahead in background threads. Local.
+    """Yield `load(key)` for each key in order, loading ahead in background threads.
 
     There are `processes` threads, one per data-loading process; with 0, nothing is loaded ahead.
     """
@@ -163,7 +163,7 @@ class _PendingBatch(NamedTuple):
 
 
 class PrefetchingLoader:
-    """The training data loader: returns this rank's batch for each step, reading ahead. Local.
+    """The training data loader: returns this rank's batch for each step, reading ahead.
 
     A `GlobalBatchSampler` decides the order of the samples, and background threads prefetch them.
 
@@ -256,14 +256,14 @@ class PrefetchingLoader:
         return batch
 
     def state(self) -> State:
-        """Return the position in the training data, to be saved in a checkpoint. Local.
+        """Return the position in the training data, to be saved in a checkpoint.
 
         Batches that were prefetched but not yet used do not count as consumed.
         """
         return self._sampler.state()
 
     def load_state(self, state: State) -> None:
-        """Restore the sampler's position from a checkpoint and drop prefetched batches. Local.
+        """Restore the sampler's position from a checkpoint and drop prefetched batches.
 
         Raises:
             ConfigError: The checkpoint has another dataset size, seed or partition.

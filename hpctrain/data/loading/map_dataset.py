@@ -38,7 +38,7 @@ class BatchCollator:
     """
 
     def read_batch(self, dataset: Any, rows: Sequence[int]) -> tuple[BatchData, BatchData]:
-        """Read the given dataset items and collate them into a batch (inputs, targets). Local.
+        """Read the given dataset items and collate them into a batch (inputs, targets).
 
         If the items are not (input, target) pairs, the inputs hold everything and the targets are
         empty.

@@ -13,7 +13,7 @@ class NestedBatch:
     """A batch of tensors nested in dicts, lists and tuples, with samples along dimension 0.
 
     It implements the tensor methods that the data pipeline calls, so that the pipeline treats both
-    alike. Local.
+    alike.
 
     Args:
         tree: The nested tensors; None for an empty batch that only has a size.
@@ -80,7 +80,7 @@ BatchData = Tensor | NestedBatch
 
 
 def map_tensors(tree: Any, transform: Callable[[Tensor], Any]) -> Any:
-    """Apply a function to every tensor in nested dicts, lists and tuples. Local."""
+    """Apply a function to every tensor in nested dicts, lists and tuples."""
     if isinstance(tree, Tensor):
         return transform(tree)
     if isinstance(tree, Mapping):
@@ -93,7 +93,7 @@ def map_tensors(tree: Any, transform: Callable[[Tensor], Any]) -> Any:
 
 
 def iter_leaves(tree: Any) -> Iterator[Any]:
-    """Yield the leaves of nested dicts, lists and tuples (usually tensors), except None. Local."""
+    """Yield the leaves of nested dicts, lists and tuples (usually tensors), except None."""
     if isinstance(tree, Mapping):
         tree = list(tree.values())
     if isinstance(tree, list | tuple):
@@ -104,7 +104,7 @@ def iter_leaves(tree: Any) -> Iterator[Any]:
 
 
 def concat_batches(parts: Sequence[Any]) -> Any:
-    """Concatenate batches with the same nested structure along dimension 0. Local.
+    """Concatenate batches with the same nested structure along dimension 0.
 
     Raises:
         ValueError: Their shapes or their non-tensor values differ.

@@ -15,7 +15,7 @@ from hpctrain.data.shared_rng import ACTIVE_RNG
 
 @contextmanager
 def temporary_seed(bits: int) -> Iterator[Callable[[int], None]]:
-    """Seed the global CPU RNGs of Python, NumPy and torch, and restore them on exit. Local.
+    """Seed the global CPU RNGs of Python, NumPy and torch, and restore them on exit.
 
     Yields:
         A function that reseeds them for the next sample. GPU RNGs are not touched.

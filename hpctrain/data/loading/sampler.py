@@ -91,7 +91,7 @@ class RankSampleIndices:
 class GlobalBatchSampler:
     """A resumable sampler that shuffles each epoch and divides each global batch among ranks.
 
-    No method communicates, but all ranks must make the same calls. Local.
+    No method communicates, but all ranks must make the same calls.
 
     Args:
         n_samples: The size of the training set.
@@ -342,7 +342,7 @@ class GlobalBatchSampler:
             at = step.after
 
     def check_no_batch_of_one(self, batch_global: int) -> None:
-        """Check that this global batch size leaves no rank with exactly one sample. Local.
+        """Check that this global batch size leaves no rank with exactly one sample.
 
         Batch normalization cannot handle that. Nothing is checked unless `never_single` is set.
 
@@ -372,7 +372,7 @@ class GlobalBatchSampler:
             )
 
     def state(self) -> State:
-        """Return the epoch and the offset within it, to be saved in a checkpoint. Local.
+        """Return the epoch and the offset within it, to be saved in a checkpoint.
 
         The dataset size, seed and partition are included, so that a resume can verify them.
         """
@@ -387,7 +387,7 @@ class GlobalBatchSampler:
         return State({"own": rank_position}, counters)
 
     def load_state(self, state: State) -> None:
-        """Restore the epoch and the offset within it from a checkpoint. Local.
+        """Restore the epoch and the offset within it from a checkpoint.
 
         The world size may have changed, unless each rank has a fixed shard of the dataset.
 
@@ -456,7 +456,7 @@ class GlobalBatchSampler:
 def eval_batch_indices(
     n_samples: int, rank: int, size: int, batch: int, *, never_single: bool
 ) -> list[np.ndarray]:
-    """Return the sample indices of each validation batch that this rank evaluates. Local.
+    """Return the sample indices of each validation batch that this rank evaluates.
 
     Args:
         n_samples: The size of the validation set.

@@ -21,7 +21,7 @@ MAX_LISTED_ROWS = 10_000_000
 
 @dataclass(frozen=True)
 class ComputedRows:
-    """A range of rows, or of a permutation's entries, that is indexed like an array. Local."""
+    """A range of rows, or of a permutation's entries, that is indexed like an array."""
 
     positions: range
     order: IndexPermutation | None = None
@@ -42,7 +42,7 @@ Rows = np.ndarray | ComputedRows
 def split_rows(
     config: ItemSource, train: Any, test: Any, *, holds_out_last: bool = False
 ) -> tuple[Rows, Rows]:
-    """Return the rows for training and for validation, the same for every seed. Local.
+    """Return the rows for training and for validation, the same for every seed.
 
     Args:
         config: Gives the fraction to hold out, and the limits on both sets.

@@ -89,7 +89,7 @@ class DataWorkerPool:
                 self._processes.append(process)
 
     def read_batch(self, split: Any, rows: Sequence[int], epoch: int) -> Any:
-        """Have an idle data-loading process read one batch, and return it. Thread-safe. Local.
+        """Have an idle data-loading process read one batch, and return it. Thread-safe.
 
         Raises:
             DataError: The worker died.
@@ -111,7 +111,7 @@ class DataWorkerPool:
         return reply
 
     def close(self) -> None:
-        """Shut down the worker processes, letting them clean up first. Local."""
+        """Shut down the worker processes, letting them clean up first."""
         self._finalizer()
 
 

@@ -54,7 +54,7 @@ def shield_workers_from_signals() -> Iterator[None]:
 
 
 def start_shielded_workers(start: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
-    """Return the iterator `start(loader)`, whose workers ignore the stop signals. Local."""
+    """Return the iterator `start(loader)`, whose workers ignore the stop signals."""
     init_fn = loader.worker_init_fn
     if not loader.num_workers or isinstance(init_fn, IgnoreStopSignals):
         return start(loader)

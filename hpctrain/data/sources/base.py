@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 
 
 def cap_sample_count(count: int, limit: int | None) -> int:
-    """Return `count` capped at `limit`; a limit of None means no cap. Local."""
+    """Return `count` capped at `limit`; a limit of None means no cap."""
     return count if limit is None else min(count, limit)
 
 
 def check_image_config(config: Images, channels: int, height: int, width: int) -> None:
-    """Check that the normalization and augmentation settings match the image shape. Local.
+    """Check that the normalization and augmentation settings match the image shape.
 
     Raises:
         ConfigError: They do not.
@@ -40,7 +40,7 @@ def check_image_config(config: Images, channels: int, height: int, width: int) -
 
 
 def image_normalization_stats(config: Images, images: np.ndarray) -> dict[str, list[float]]:
-    """Return the per-channel mean and std (0 to 255), from the config or the images. Local."""
+    """Return the per-channel mean and std (0 to 255), from the config or the images."""
     if config.mean:
         return {"mean": [255 * m for m in config.mean], "std": [255 * s for s in config.std]}
     mean, std = compute_channel_mean_std(images)
@@ -50,7 +50,7 @@ def image_normalization_stats(config: Images, images: np.ndarray) -> dict[str, l
 def build_image_datasets(
     config: Images, shared: NodeSharedArrays, n_classes: int, seed: int
 ) -> DataSets:
-    """Wrap image and label arrays in shared memory as training and validation sets. Local."""
+    """Wrap image and label arrays in shared memory as training and validation sets."""
     arrays = shared.arrays
     mean = tuple(shared.metadata["mean"])
     std = tuple(shared.metadata["std"])

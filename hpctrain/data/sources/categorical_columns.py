@@ -29,7 +29,7 @@ def to_unicode_nfc(text: str) -> str:
 
 
 def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
-    """Give texts that differ only in the Unicode form of their accents the same spelling. Local.
+    """Give texts that differ only in the Unicode form of their accents the same spelling.
 
     Args:
         column: A pandas Series of texts.
@@ -44,18 +44,18 @@ def unify_unicode_forms(column: Any, known: Sequence[str] = ()) -> Any:
 
 
 def parse_code(text: str) -> Decimal | None:
-    """Return the value of a category such as 01, 1.0 or True; None for a word. Local, pure."""
+    """Return the value of a category such as 01, 1.0 or True; None for a word. Pure."""
     number = {"true": "1", "false": "0"}.get(text.lower(), text.lower())
     return Decimal(number.replace(",", ".")) if _NUMBER.fullmatch(number) else None
 
 
 def is_spelled_as_number(text: str) -> bool:
-    """Return True if parsing the text as a number keeps its spelling: "1", but not "01". Local."""
+    """Return True if parsing the text as a number keeps its spelling: "1", but not "01"."""
     return bool(_PLAIN_NUMBER.fullmatch(text))
 
 
 def match_categories(column: Any, known: Sequence[str], *, by_value: bool = False) -> Any:
-    """Return a column's cells as texts, spelled like the known category that each matches. Local.
+    """Return a column's cells as texts, spelled like the known category that each matches.
 
     Training and prediction both encode a table with this function.
 
@@ -80,7 +80,7 @@ def match_categories(column: Any, known: Sequence[str], *, by_value: bool = Fals
 
 
 def needs_matching_by_value(training_cells: Any, known: Sequence[str]) -> bool:
-    """Return True if the configuration and the file spell numeric categories differently. Local.
+    """Return True if the configuration and the file spell numeric categories differently.
 
     An example is 1 in the configuration and 01 in the file. The result is False if matching by
     numeric value would merge two of the file's categories, such as 1.1 and 1.10.
@@ -91,7 +91,7 @@ def needs_matching_by_value(training_cells: Any, known: Sequence[str]) -> bool:
 
 
 def describe_unlisted_rows(name: str, training_texts: Any, known: Sequence[str]) -> str:
-    """Return a warning about training rows that are in no known category, or "". Local."""
+    """Return a warning about training rows that are in no known category, or ""."""
     unlisted = training_texts[~training_texts.isin(known)]
     if not len(unlisted):
         return ""
@@ -104,7 +104,7 @@ def describe_unlisted_rows(name: str, training_texts: Any, known: Sequence[str])
 
 
 def list_column_categories(path: Path, column: Any) -> list[str]:
-    """Return the sorted distinct values of a text column's training rows. Local.
+    """Return the sorted distinct values of a text column's training rows.
 
     Raises:
         DataError: There are too many, or they look like identifiers, dates or quantities.
@@ -125,7 +125,7 @@ def list_column_categories(path: Path, column: Any) -> list[str]:
 
 
 def describe_similar_spellings(name: str, texts: Iterable[str]) -> str:
-    """Return a warning about categories that look like variant spellings, or "". Local.
+    """Return a warning about categories that look like variant spellings, or "".
 
     Variants differ only in case, width, spaces, invisible characters or a final period, or are
     the same number.

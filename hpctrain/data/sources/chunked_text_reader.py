@@ -14,7 +14,7 @@ MAX_LINE_BYTES = 16 << 20
 
 
 def iter_size_checked_chunks(stream: DecompressingReader) -> Iterator[bytes]:
-    """Yield the rest of a text file in chunks, enforcing the file and line size limits. Local.
+    """Yield the rest of a text file in chunks, enforcing the file and line size limits.
 
     Raises:
         DataError: The file or one of its lines is too long, or the file cannot be read.

@@ -40,7 +40,7 @@ _TITLE_MIN_CELLS = 3
 
 
 def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] = ()) -> Any:
-    """Read a plain or compressed CSV file into a pandas DataFrame. Local.
+    """Read a plain or compressed CSV file into a pandas DataFrame.
 
     Args:
         path: The file.
@@ -70,7 +70,7 @@ def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] 
 def iter_csv(
     path: Path, options: dict[str, Any], text_columns: Collection[str], rows: int
 ) -> Iterator[Any]:
-    """Yield a CSV file as DataFrames of `rows` rows, detecting its layout like `read_csv`. Local.
+    """Yield a CSV file as DataFrames of `rows` rows, detecting its layout like `read_csv`.
 
     The columns in `text_columns` stay text. Options that select rows or columns are ignored,
     because they were meant for the training file.
@@ -162,7 +162,7 @@ def _explain_pandas_errors(path: Path) -> Iterator[None]:
 
 
 def check_column_count(path: Path, n_columns: int) -> None:
-    """Refuse a table with more than `MAX_COLUMNS` columns. Local.
+    """Refuse a table with more than `MAX_COLUMNS` columns.
 
     Raises:
         DataError: The message names the limit.
@@ -282,7 +282,7 @@ def _has_decimal_commas(texts: Any) -> bool:
 
 
 def check_no_totals_row(path: Path, frame: Any) -> None:
-    """Refuse a last row that holds a spreadsheet's totals instead of a sample. Local."""
+    """Refuse a last row that holds a spreadsheet's totals instead of a sample."""
     if len(frame) < 2:
         return
     if evidence := _find_totals_label(frame) or _detect_column_sums_row(frame):

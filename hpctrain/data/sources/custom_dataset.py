@@ -47,7 +47,7 @@ _MAX_LABEL_SCAN = 10_000
 
 
 def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> DataSets:
-    """Create the user's PyTorch datasets on this rank and start the data-loading processes. Local.
+    """Create the user's PyTorch datasets on this rank and start the data-loading processes.
 
     The task, the input shape and the number of classes are inferred from the data.
 
@@ -72,7 +72,7 @@ def wrap_datasets(
     hint: str,
     seed: int,
 ) -> DataSets:
-    """Make map-style datasets readable in batches, and start the data-loading processes. Local.
+    """Make map-style datasets readable in batches, and start the data-loading processes.
 
     `rows` comes from `split_rows`, and `spec` and `hint` come from `infer_spec`.
     """
@@ -275,7 +275,7 @@ def _is_class_label_column(config: ItemSource, inputs: Tensor, targets: Tensor) 
 def call_dataset_function(
     kind: str, args: dict[str, Any], inputs: FieldNames, targets: FieldNames, in_pairs: bool
 ) -> tuple[Any, Any]:
-    """Call the user's dataset function and return (training set, validation set or None). Local.
+    """Call the user's dataset function and return (training set, validation set or None).
 
     Args:
         kind: The function, as "package.module:function".

@@ -42,11 +42,11 @@ class CsrMatrix:
         return self.ends.nbytes + self.indices.nbytes + self.values.nbytes
 
     def nnz_per_row(self) -> np.ndarray:
-        """Return the number of stored entries in each row, shape (n,). Local."""
+        """Return the number of stored entries in each row, shape (n,)."""
         return np.diff(self.ends, prepend=0)
 
     def select_rows(self, rows: np.ndarray) -> CsrMatrix:
-        """Return a new sparse matrix with the given rows, in the given order. Local."""
+        """Return a new sparse matrix with the given rows, in the given order."""
         rows = rows.astype(np.int64)  # `rows - 1` would wrap around for an unsigned 0
         starts = np.where(rows > 0, self.ends[rows - 1], 0)
         counts = self.ends[rows] - starts
@@ -57,7 +57,7 @@ class CsrMatrix:
         return CsrMatrix(ends, self.indices[offsets], self.values[offsets])
 
     def write_to_dense(self, dense: np.ndarray) -> None:
-        """Write this sparse matrix into `dense`, a zero-filled array (n, columns). Local."""
+        """Write this sparse matrix into `dense`, a zero-filled array (n, columns)."""
         rows = np.repeat(np.arange(len(self.ends)), self.nnz_per_row())
         dense[rows, self.indices] += self.values
 
@@ -76,7 +76,7 @@ class LibsvmFile:
 
 
 def parse_libsvm_file(path: Path, *, first_index: int, n_features: int | None) -> LibsvmFile:
-    """Parse and validate a LIBSVM file into sparse features and labels. Local.
+    """Parse and validate a LIBSVM file into sparse features and labels.
 
     Raises:
         DataError: names the file, the line and what is wrong with it.

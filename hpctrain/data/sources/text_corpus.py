@@ -39,7 +39,7 @@ class ChunkedTextCorpus:
 
     @classmethod
     def read(cls, path: Path, *, by_character: bool) -> ChunkedTextCorpus:
-        """Read and decompress a text file, count its tokens and collect its characters. Local.
+        """Read and decompress a text file, count its tokens and collect its characters.
 
         Raises:
             DataError: the file is corrupt, or not UTF-8 where characters are asked for.
@@ -61,7 +61,7 @@ class ChunkedTextCorpus:
         return corpus
 
     def unique_chars_in_range(self, start: int, stop: int) -> set[int]:
-        """Return the distinct Unicode code points in a range of the text. Local.
+        """Return the distinct Unicode code points in a range of the text.
 
         Call it before `iter_and_free_chunks`, which frees the text.
         """
@@ -116,7 +116,7 @@ class CharVocabulary:
         self._tokens[vocabulary] = np.arange(len(vocabulary))
 
     def encode(self, codes: np.ndarray, path: Path, position: int) -> np.ndarray:
-        """Map an array of code points to int32 token ids. Local.
+        """Map an array of code points to int32 token ids.
 
         Raises:
             DataError: a character is not in the vocabulary; names it and its position.
@@ -206,7 +206,7 @@ class TokenWindowDataset:
         return None
 
     def first_window_offset(self, epoch: int) -> int:
-        """Return the token at which an epoch's first training sequence starts. Local.
+        """Return the token at which an epoch's first training sequence starts.
 
         It is random, from 0 to context - 1, so that each epoch cuts the text at different places.
         """
@@ -217,10 +217,7 @@ class TokenWindowDataset:
 
     @staticmethod
     def tokens_for_windows(windows: int, context: int, *, shifted: bool) -> int:
-        """Return how many tokens a text needs for exactly `windows` sequences of `context`.
-
-        Local.
-        """
+        """Return how many tokens a text needs for exactly `windows` sequences of `context`."""
         return windows * context + (context if shifted else 1)
 
 

@@ -43,7 +43,7 @@ class MappedTokenFile:
 def open_token_id_file(
     path: Path, dtype: str, vocabulary_size: int, *, quick: bool = False
 ) -> MappedTokenFile:
-    """Describe a file of token ids: raw and little-endian, with llm.c's header, or .npy. Local.
+    """Describe a file of token ids: raw and little-endian, with llm.c's header, or .npy.
 
     With `quick`, the blocks of a raw file are checked only if its first kilobyte is suspect.
 
@@ -85,7 +85,7 @@ def open_token_id_file(
 
 
 def looks_like_token_ids(path: Path) -> bool:
-    """Return True if a file that is to be read by bytes seems to hold wider ids. Local."""
+    """Return True if a file that is to be read by bytes seems to hold wider ids."""
     sample = read_spread_blocks(path, _CHECKED_BLOCKS)
     if int.from_bytes(sample[:4], "little") in _HEADER_DTYPES:
         return True

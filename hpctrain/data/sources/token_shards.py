@@ -24,7 +24,7 @@ _FULLY_CHECKED_SHARDS = 16
 
 
 def inspect_token_shards(config: Text) -> dict[str, Any]:
-    """List and check the files of token ids. Local.
+    """List and check the files of token ids.
 
     Returns:
         The vocabulary's size as "n_tokens". As "shards", the fields of each `MappedTokenFile` of
@@ -66,7 +66,7 @@ class TokenShards:
         return self._length
 
     def iter_pieces(self, start: int, stop: int) -> Iterator[np.ndarray]:
-        """Yield a range of the tokens, as one view for each file that it touches. Local."""
+        """Yield a range of the tokens, as one view for each file that it touches."""
         stop = min(stop, self._length)
         while start < stop:
             index = bisect_right(self._starts, start) - 1

@@ -24,7 +24,7 @@ OFFLINE_ADVICE = (
 
 
 def load_tokenizer(name: str) -> Any:
-    """Load a tokenizer from a folder, from Hugging Face's cache or from its hub. Local.
+    """Load a tokenizer from a folder, from Hugging Face's cache or from its hub.
 
     Raises:
         BackendError: transformers is not installed.
@@ -47,7 +47,7 @@ def load_tokenizer(name: str) -> Any:
 
 
 def vocabulary_size(tokenizer: Any) -> int:
-    """Return the tokenizer's vocabulary size: its largest token id plus one. Local."""
+    """Return the tokenizer's vocabulary size: its largest token id plus one."""
     return int(max(tokenizer.get_vocab().values())) + 1
 
 
@@ -61,7 +61,7 @@ class TokenizedText:
 
     @classmethod
     def read(cls, path: Path, tokenizer: Any) -> TokenizedText:
-        """Tokenize a file as one running text, without adding special tokens. Local.
+        """Tokenize a file as one running text, without adding special tokens.
 
         Raises:
             DataError: the file is corrupt or not UTF-8.

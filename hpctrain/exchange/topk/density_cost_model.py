@@ -105,7 +105,7 @@ class StepTimeCostModel:
 def guaranteed_loss_decrease(
     compressor: Compressor, magnitudes: NDArray[Any], counts: FloatArray
 ) -> FloatArray:
-    """Return how much a step along a compressed gradient is guaranteed to lower the loss. Local.
+    """Return how much a step along a compressed gradient is guaranteed to lower the loss.
 
     The result is relative to a step along the uncompressed gradient.
 
@@ -149,7 +149,7 @@ def payload_bits(
 ) -> FloatArray:
     """Return the size in bits of a sparse message that holds `counts` of n gradient elements.
 
-    For the stochastic compressor it is the mean size. Local.
+    For the stochastic compressor it is the mean size.
 
     Args:
         compressor: The compression scheme.
@@ -174,7 +174,7 @@ def best_topk_count(
     index_bits: int | None = None,
     value_bits: int = 32,
 ) -> int:
-    """Return the top-k size with the largest loss decrease per communication cost. Local.
+    """Return the top-k size with the largest loss decrease per communication cost.
 
     Ties go to the smallest number.
 

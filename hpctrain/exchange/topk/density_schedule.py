@@ -25,7 +25,7 @@ from hpctrain.exchange.topk.density_cost_model import Compressor, MessageCostMod
 
 @dataclass(frozen=True)
 class DensityTuner:
-    """Proposes how many elements of a gradient bucket top-k should send. Local and stateless.
+    """Proposes how many elements of a gradient bucket top-k should send. It is stateless.
 
     It weighs the loss decrease that this rank's gradient promises against the cost of sending.
 
@@ -72,7 +72,7 @@ class DensityTuner:
 class DensityWarmup:
     """A warm-up that lowers, in stages, the fraction of gradient elements that top-k sends.
 
-    That fraction is called the density. Local and stateless.
+    That fraction is called the density. It is stateless.
 
     Args:
         target: The density after warm-up. With a warm-up it must be below that of the first stage,

@@ -13,7 +13,7 @@ from hpctrain.exchange.base import Exchange
 def describe_unreachable_momentum(
     exchange: Exchange, param_groups: Iterable[Mapping[str, Any]]
 ) -> str:
-    """Return a warning if plain top-k precedes an optimizer with betas, or else "". Local."""
+    """Return a warning if plain top-k precedes an optimizer with betas, or else ""."""
     name = exchange.parameter_without_adam
     if not name or not any(group.get("betas") for group in param_groups):
         return ""
@@ -25,7 +25,7 @@ def describe_unreachable_momentum(
 
 
 def describe_coupled_decay(exchange: Exchange, optimizers: Iterable[torch.optim.Optimizer]) -> str:
-    """Return a warning if top-k precedes an Adam that adds weight decay to the gradient. Local."""
+    """Return a warning if top-k precedes an Adam that adds weight decay to the gradient."""
     if not getattr(exchange, "selects", False):
         return ""
     relatives = (torch.optim.Adam, torch.optim.NAdam, torch.optim.RAdam, torch.optim.Adamax)

@@ -1,4 +1,4 @@
-"""Builds Horovod for this Python, caches the wheel, installs it and verifies it. Local.
+"""Builds Horovod for this Python, caches the wheel, installs it and verifies it.
 
 Horovod's last release compiles as C++14, which torch >= 2.1 refuses, so two lines of its source are
 patched. `cuda_detection` decides whether it is built for GPUs or for host memory. The wheel is

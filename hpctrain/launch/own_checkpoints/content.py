@@ -19,7 +19,7 @@ _BLOCK_BYTES = 32_768
 
 
 def sample_checksums(match: Checkpoint, old: Entry) -> dict[str, int]:
-    """Return checksums of a match's largest files, by their paths within it. Local."""
+    """Return checksums of a match's largest files, by their paths within it."""
     checksums = {}
     largest = sorted(match.files, key=lambda path: (-match.files[path].st_size, path))
     for path in largest[:_MAX_FILES]:
@@ -39,7 +39,7 @@ def sample_checksums(match: Checkpoint, old: Entry) -> dict[str, int]:
 
 
 def is_touched(match: Checkpoint, old: Entry, new: Entry) -> bool:
-    """Return True if a match's large files have got new times without being written. Local."""
+    """Return True if a match's large files have got new times without being written."""
     first = match.files.get(old.first_file)
     if first is None or first.st_ino != old.first_inode:
         return False
@@ -56,7 +56,7 @@ def is_touched(match: Checkpoint, old: Entry, new: Entry) -> bool:
 
 
 def has_same_content(match: Checkpoint, old: Entry, new: Entry) -> bool:
-    """Return True if the sampled checksums prove that a match's content is unchanged. Local."""
+    """Return True if the sampled checksums prove that a match's content is unchanged."""
     if not old.checksums or old.n_large != new.n_large or len(match.files) > _MAX_FILES:
         return False
     has_same_checksums = old.checksums.items() <= new.checksums.items()  # a subset

@@ -34,7 +34,7 @@ _SCORE = re.compile(r"\d\.\d")
 
 
 def describe_damage(save: Save, record: SaveRecord) -> str:
-    """Return the evidence that a save is incomplete, or "" if there is none. Local."""
+    """Return the evidence that a save is incomplete, or "" if there is none."""
     if not any(file.st_size for match in save for file in match.files.values()):
         return "it is empty"
     if path := find_cut_file(save, record):
@@ -43,7 +43,7 @@ def describe_damage(save: Save, record: SaveRecord) -> str:
 
 
 def find_cut_file(save: Save, record: SaveRecord) -> Path | None:
-    """Return a file of a save whose structure is broken, if there is one. Local."""
+    """Return a file of a save whose structure is broken, if there is one."""
     for match in save:
         for path, file in match.files.items():
             if file.st_size:
@@ -55,14 +55,14 @@ def find_cut_file(save: Save, record: SaveRecord) -> Path | None:
 
 
 def is_archive(path: str) -> bool:
-    """Return True if a file has the zip signature, as the files of `torch.save` do. Local."""
+    """Return True if a file has the zip signature, as the files of `torch.save` do."""
     with suppress(OSError), open(path, "rb") as file:
         return file.read(len(_ZIP_MAGIC)) == _ZIP_MAGIC
     return False
 
 
 def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save]) -> str:
-    """Name a marker or large file that earlier saves have and this one lacks, or "". Local."""
+    """Name a marker or large file that earlier saves have and this one lacks, or ""."""
     if any(map(_is_marked_complete, save)):
         return ""
     if lacks_marker(save, previous):
@@ -80,7 +80,7 @@ def describe_unfinished(save: Save, previous: Save, same_world_size: list[Save])
 
 
 def describe_missing(save: Save, predecessors: list[Save]) -> str:
-    """Name a file that all predecessors have and a save lacks, or return "". Local."""
+    """Name a file that all predecessors have and a save lacks, or return ""."""
     if not predecessors or _is_marked_complete(save[-1]):
         return ""
     if _is_marked_complete(predecessors[0][-1]):
@@ -93,7 +93,7 @@ def describe_missing(save: Save, predecessors: list[Save]) -> str:
 
 
 def lacks_only_companions(save: Save, predecessors: list[Save]) -> bool:
-    """Return True if a save has weights, and the marker and shards of those before it. Local.
+    """Return True if a save has weights, and the marker and shards of those before it.
 
     Any other file is a "companion", such as a second copy that only a good score earns.
     """
@@ -107,7 +107,7 @@ def lacks_only_companions(save: Save, predecessors: list[Save]) -> bool:
 
 
 def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
-    """Describe a checkpoint folder that was only partly overwritten, or return "". Local."""
+    """Describe a checkpoint folder that was only partly overwritten, or return ""."""
     if entry.kind != FOLDER_KIND or entry.is_outlived or entry.n_large > entry.outlived_n_large:
         return ""
     # Any time outside this range counts as new, since the writer's clock may be behind.
@@ -119,7 +119,7 @@ def describe_partial_rewrite(match: Checkpoint, entry: Entry) -> str:
 
 
 def mask_numbers(name: str) -> str:
-    """Replace the steps, ranks and hashes in a name with N. Local, pure."""
+    """Replace the steps, ranks and hashes in a name with N. Pure."""
     return re.sub(r"[\da-f][\da-f-]{7,}|\d+(\.\d+)?", "N", name)
 
 
@@ -162,7 +162,7 @@ def _get_largest_size(save: Save) -> int:
 
 
 def lacks_marker(save: Save, previous: Save) -> bool:
-    """Return True if a save lacks a completion marker that the previous one has. Local."""
+    """Return True if a save lacks a completion marker that the previous one has."""
     if any(map(_is_marked_complete, save)):
         return False
     missing = _list_markers(previous) - _list_markers(save)

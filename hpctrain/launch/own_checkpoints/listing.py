@@ -94,7 +94,7 @@ class Checkpoint:
 
 
 def list_checkpoints(pattern: str) -> dict[str, Checkpoint]:
-    """Return the matches by path, without temporary files and logs. Local; it opens no match."""
+    """Return the matches by path, without temporary files and logs. It opens no match."""
     pattern = os.path.expanduser(pattern)
     template = Path(pattern)
     checkpoints = {}
@@ -106,7 +106,7 @@ def list_checkpoints(pattern: str) -> dict[str, Checkpoint]:
 
 
 def stat_files(paths: list[str]) -> dict[str, os.stat_result]:
-    """Return the status of those paths that still exist. Local."""
+    """Return the status of those paths that still exist."""
     files = {}
     for path in paths:
         with suppress(FileNotFoundError, NotADirectoryError):

@@ -28,7 +28,7 @@ class OwnCheckpoints:
 
 
 def parse_own_checkpoints(pattern: str, resume_args: str, signal: str) -> OwnCheckpoints | None:
-    """Validate the three options, and return None if none is given. Local, pure."""
+    """Validate the three options, and return None if none is given. Pure."""
     if not pattern:
         if resume_args or signal:
             raise UsageError("--resume-args and --stop-signal need --checkpoints 'out/*.pt'")

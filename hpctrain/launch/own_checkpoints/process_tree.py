@@ -20,7 +20,7 @@ _LOADER_WORKER = "pt_data_worker"
 
 
 def list_children(pid: int) -> list[int]:
-    """Return the processes that any thread of a process has started. Local."""
+    """Return the processes that any thread of a process has started."""
     children = []
     for path in glob(f"/proc/{pid}/task/*/children"):
         children += [int(word) for word in _read(path).split()]
@@ -28,10 +28,7 @@ def list_children(pid: int) -> list[int]:
 
 
 def list_tree(pid: int, without: Iterable[int] = ()) -> list[int]:
-    """Return a process and its descendants, parents first, skipping the subtrees of `without`.
-
-    Local.
-    """
+    """Return a process and its descendants, parents first, skipping the subtrees of `without`."""
     if pid in without:
         return []
     pids = [pid]
@@ -41,7 +38,7 @@ def list_tree(pid: int, without: Iterable[int] = ()) -> list[int]:
 
 
 def find_handlers(pid: int, number: int) -> list[int]:
-    """Return the topmost processes of a tree that have a handler for a signal. Local."""
+    """Return the topmost processes of a tree that have a handler for a signal."""
     status = _read(f"/proc/{pid}/status")
     found = re.search(r"SigCgt:\s*(\w+)", status)
     if not found or _LOADER_WORKER in status:
@@ -56,14 +53,14 @@ def find_handlers(pid: int, number: int) -> list[int]:
 
 
 def is_shell(pid: int) -> bool:
-    """Return True if a process runs a shell. Local."""
+    """Return True if a process runs a shell."""
     with suppress(OSError):
         return bool(re.fullmatch(SHELLS, Path(f"/proc/{pid}/exe").readlink().name))
     return False
 
 
 def signal_all(pids: Iterable[int], number: int) -> None:
-    """Send a signal to those of the processes that still exist and are the user's. Local."""
+    """Send a signal to those of the processes that still exist and are the user's."""
     for pid in pids:
         with suppress(ProcessLookupError, PermissionError):
             os.kill(pid, number)

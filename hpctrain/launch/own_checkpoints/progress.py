@@ -33,7 +33,7 @@ class OwnProgress:
 
 
 def measure_own_progress(pattern: str, run: Path, before: dict[str, list[int]]) -> OwnProgress:
-    """Compare the run's usable saves with earlier `positions`. Local; changes no file."""
+    """Compare the run's usable saves with earlier `positions`. It changes no file."""
     record = read_record(run)
     complete_record(record, pattern, run)
     choice = choose_checkpoint(record)

@@ -125,7 +125,7 @@ class SaveRecord:
 
 
 def read_record(run: Path) -> SaveRecord:
-    """Read a run's record, which is empty for a new run and for one of hpctrain 0.6.0. Local.
+    """Read a run's record, which is empty for a new run and for one of hpctrain 0.6.0.
 
     Raises:
         DataError, NewerFormatError: The file is damaged, or a newer hpctrain wrote it.
@@ -146,7 +146,7 @@ def read_record(run: Path) -> SaveRecord:
 
 
 def write_record(run: Path, record: SaveRecord) -> None:
-    """Write a run's record atomically. Local; the caller holds the run folder's lock."""
+    """Write a run's record atomically. The caller holds the run folder's lock."""
     content = {"format": _FORMAT, **vars(record)}
     del content["matches"]
     write_atomic(run / _FILE, json.dumps(content, default=vars).encode())

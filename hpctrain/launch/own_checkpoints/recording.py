@@ -35,7 +35,7 @@ _UNSEEN_END_NS = 300 * 10**9
 
 
 def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int = 0) -> None:
-    """Record the matches that polling has missed, and find their attempts by timestamps. Local.
+    """Record the matches that polling has missed, and find their attempts by timestamps.
 
     `starting` is the number of an attempt that has locked the run folder, but has not started the
     program yet.
@@ -66,7 +66,7 @@ def complete_record(record: SaveRecord, pattern: str, run: Path, starting: int =
 
 
 def poll_record(record: SaveRecord, pattern: str, *, is_final: bool) -> list[Checkpoint]:
-    """Record the running attempt's writes, and return the matches that changed. Local."""
+    """Record the running attempt's writes, and return the matches that changed."""
     changed = _list_changes(record, pattern, is_final=is_final)
     _record_changes(record, changed, lambda _: (record.attempt, record.ranks))
     return changed

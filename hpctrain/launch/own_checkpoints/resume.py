@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 def prepare_resume(
     options: OwnCheckpoints, folder: RunFolder, record: SaveRecord, ranks: int, *, is_restart: bool
 ) -> list[str]:
-    """Choose a checkpoint, and return the arguments to append. Local; needs the run folder's lock.
+    """Choose a checkpoint, and return the arguments to append. It needs the run folder's lock.
 
     `is_restart` is False for the first attempt after a person has submitted the job.
 
@@ -77,7 +77,7 @@ def prepare_resume(
 
 
 def describe_loss(record: SaveRecord) -> str:
-    """Return a message if all checkpoints of the run have vanished, else "". Local, pure."""
+    """Return a message if all checkpoints of the run have vanished, else "". Pure."""
     candidates = list_candidates(record)
     own = {path for path, entry in record.entries.items() if entry.attempt and entry.size}
     vanished = own - record.matches.keys() - record.suspects.keys()

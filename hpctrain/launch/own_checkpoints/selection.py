@@ -58,7 +58,7 @@ class Choice:
 
 
 def choose_checkpoint(record: SaveRecord, *, inspects: bool = True) -> Choice:
-    """Choose the save that the run wrote last. Local; it reads files only if it `inspects`."""
+    """Choose the save that the run wrote last. It reads files only if it `inspects`."""
     candidates = list_candidates(record)
     regular = [item for item in candidates if not is_best(item.match)]
     last = next((item for item in regular if item.match.position.unit), None)

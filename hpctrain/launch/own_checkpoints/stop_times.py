@@ -16,12 +16,12 @@ _MAX_SHARE = 0.75
 
 
 def get_requeue_s(lead_s: float) -> float:
-    """Return the time that the job script needs before the limit. Local, pure."""
+    """Return the time that the job script needs before the limit. Pure."""
     return min(max(lead_s / 4, _MIN_REQUEUE_S), _MAX_REQUEUE_S)
 
 
 def choose_save_s(lead_s: float, total_s: float) -> float:
-    """Return the `save_s` that makes a stop begin early enough. Local, pure.
+    """Return the `save_s` that makes a stop begin early enough. Pure.
 
     A stop waits for a pause between saves, gives the program `lead_s`, and requeues the job.
     `walltime_safety_margin_s` leaves twice `save_s` and a reserve for that, and is inverted here.
@@ -42,7 +42,7 @@ def choose_save_s(lead_s: float, total_s: float) -> float:
 
 
 def choose_quiet_end_s(lead_s: float, now_s: float, end_s: float) -> float:
-    """Return when to stop waiting for quiet, if the program must end by `end_s`. Local, pure."""
+    """Return when to stop waiting for quiet, if the program must end by `end_s`. Pure."""
     lead_start_s = end_s - lead_s
     latest_s = lead_start_s
     if lead_start_s < now_s + QUIET_S:

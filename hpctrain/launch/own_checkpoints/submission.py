@@ -36,7 +36,7 @@ _READS_ARGUMENTS = (
 
 
 def review_submission(job: BatchJob) -> list[str]:
-    """Print where the job resumes and when it ends, and return warnings. Local.
+    """Print where the job resumes and when it ends, and return warnings.
 
     Raises:
         UsageError: The checkpoint's path would not reach the program.

@@ -29,7 +29,7 @@ _SMALL_NEIGHBOR_BYTES = 2**20
 class SaveWatcher:
     """Updates a run's record of saves during one attempt.
 
-    Local and thread-safe. The caller holds the run folder's lock.
+    It is thread-safe. The caller holds the run folder's lock.
 
     Its methods raise OSError if the file system fails.
     """

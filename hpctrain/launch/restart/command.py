@@ -66,7 +66,7 @@ _Variables = Mapping[str, Any]
 
 
 def answer_job_script(arguments: Sequence[str]) -> int:
-    """Run one of the commands in this module's docstring, and return its exit code. Local."""
+    """Run one of the commands in this module's docstring, and return its exit code."""
     commands = {"begin": _begin_job, "decide": _decide_after_attempt, "probe": _probe_node}
     if len(arguments) < 2 or arguments[0] not in commands:
         errors.warn_user("job-script is only for the scripts that `hpctrain submit` writes")

@@ -121,7 +121,7 @@ class Decision:
 
 
 def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
-    """Decide what follows an attempt. Local, pure."""
+    """Decide what follows an attempt. Pure."""
     code = _find_exit_code(attempt)
     if code == errors.EXIT_COMPLETE:
         return Decision("exit", code, "", history)
@@ -175,13 +175,13 @@ def find_cause(attempt: Attempt) -> FailureReport | None:
 
 
 def find_first_report(attempt: Attempt) -> FailureReport | None:
-    """Return the report whose kind comes first in `FailureKind`. Local, pure."""
+    """Return the report whose kind comes first in `FailureKind`. Pure."""
     order = get_args(FailureKind)
     return min(attempt.reports, key=lambda report: order.index(report.kind), default=None)
 
 
 def has_hit_time_limit(attempt: Attempt, code: int) -> bool:
-    """Return True if the job's time limit has ended an attempt with this exit code. Local, pure."""
+    """Return True if the job's time limit has ended an attempt with this exit code. Pure."""
     if code == errors.EXIT_COMPLETE or attempt.stopped_by_user:
         return False
     # The job script does not see a warning signal or a deadline that only the ranks get.
@@ -190,7 +190,7 @@ def has_hit_time_limit(attempt: Attempt, code: int) -> bool:
 
 
 def explain_used_attempts(number: int, limits: Limits, history: History) -> str:
-    """Return which limit forbids an attempt after the one with this number, or "". Local, pure."""
+    """Return which limit forbids an attempt after the one with this number, or "". Pure."""
     n_free = 0 if limits.counts_all_attempts else history.free_attempts
     if number - n_free >= limits.max_attempts:
         return f"all {limits.max_attempts} attempts used (--max-attempts)"
@@ -200,7 +200,7 @@ def explain_used_attempts(number: int, limits: Limits, history: History) -> str:
 
 
 def choose_nodes(usable: Sequence[str], limits: Limits, failures: Mapping[str, int]) -> list[str]:
-    """Choose the nodes that train, and prefer those that have failed least. Local, pure."""
+    """Choose the nodes that train, and prefer those that have failed least. Pure."""
     ranked = sorted(usable, key=lambda node: failures.get(node, 0))
     n_fit = len([node for node in usable if failures.get(node, 0) < _MAX_NODE_FAILURES])
     # Do without the nodes that have failed often, unless too few others remain.

@@ -11,7 +11,7 @@ _OWN_BYTES = 2 << 30
 
 
 def probe_gpus(needed: int, *, needs_memory: bool = False) -> None:
-    """Multiply two matrices on each GPU that this process sees, and check the result. Local.
+    """Multiply two matrices on each GPU that this process sees, and check the result.
 
     With `needs_memory`, a GPU also fails if other processes hold a tenth of its memory.
 

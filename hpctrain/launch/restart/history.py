@@ -41,7 +41,7 @@ class History:
 
 
 def read_history(path: Path) -> History | None:
-    """Read a job's history, or return None if it has none. Local.
+    """Read a job's history, or return None if it has none.
 
     Raises:
         OSError: The file system has failed.
@@ -56,7 +56,7 @@ def read_history(path: Path) -> History | None:
 
 
 def write_history(path: Path, history: History) -> None:
-    """Write a job's history atomically. Local."""
+    """Write a job's history atomically."""
     content = {"format": _FORMAT, **asdict(history)}
     path.parent.mkdir(parents=True, exist_ok=True)  # --dry-run prints a script without a folder
     write_atomic(path, json.dumps(content, indent=1).encode())

@@ -15,7 +15,7 @@ _MIN_UNEXPLAINED = 0.0005
 
 
 def format_account(account: RunAccount) -> list[str]:
-    """Return the lines of an account; none if the run has recorded no time. Local, pure."""
+    """Return the lines of an account; none if the run has recorded no time. Pure."""
     lines = []
     if account.node_hours > 0:
         lines.append(format_headline(account))
@@ -26,7 +26,7 @@ def format_account(account: RunAccount) -> list[str]:
 
 
 def format_headline(account: RunAccount) -> str:
-    """Return a line with the run's node-hours and the share spent on training. Local, pure.
+    """Return a line with the run's node-hours and the share spent on training. Pure.
 
     The run must have at least one attempt.
     """
@@ -39,7 +39,7 @@ def format_headline(account: RunAccount) -> str:
 
 
 def build_part_rows(account: RunAccount) -> dict[str, tuple[str, str, str]]:
-    """Return the label, the share of the node-hours and the wall time of each part. Local, pure.
+    """Return the label, the share of the node-hours and the wall time of each part. Pure.
 
     Parts that took no time are left out.
     """
@@ -56,7 +56,7 @@ def build_part_rows(account: RunAccount) -> dict[str, tuple[str, str, str]]:
 
 
 def list_remarks(account: RunAccount) -> list[str]:
-    """Return the sentences that follow the parts, including what was not measured. Local, pure."""
+    """Return the sentences that follow the parts, including what was not measured. Pure."""
     remarks = [
         _describe_steps(account),
         _describe_queue(account),

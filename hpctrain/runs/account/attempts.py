@@ -78,7 +78,7 @@ class _Record:
 
 
 def read_attempts(run: Path) -> tuple[list[Attempt], list[JobNodeUsage]]:
-    """Return a run's attempts, oldest first. Local.
+    """Return a run's attempts, oldest first.
 
     The second result is the node usage of the attempts that recorded no breakdown of their time.
 

@@ -28,7 +28,7 @@ EARLIER_LABELS = {
 def read_earlier_times(
     run: Path, later: Sequence[Attempt], undivided: Sequence[JobNodeUsage], *, reads_metrics: bool
 ) -> dict[str, float]:
-    """Return the recorded times, under "node_hours" and the keys of `EARLIER_LABELS`. Local.
+    """Return the recorded times, under "node_hours" and the keys of `EARLIER_LABELS`.
 
     Args:
         run: The run folder.

@@ -47,13 +47,13 @@ class LaunchEnd:
 
 
 def record_submission_time(job_folder: Path, job_id: str) -> None:
-    """Record that a job has entered the queue now. Local."""
+    """Record that a job has entered the queue now."""
     line = {"job": parse_job_number(job_id), "time_s": time.time()}
     _append_line(job_folder / _SUBMISSIONS_FILE, line)
 
 
 def find_submission_time_s() -> float | None:
-    """Return the Unix time at which `hpctrain submit` queued this process's job, or None. Local."""
+    """Return the Unix time at which `hpctrain submit` queued this process's job, or None."""
     reports = os.environ.get(REPORTS_ENV)  # a path in the job's folder
     if not reports:
         return None
@@ -67,7 +67,7 @@ def find_submission_time_s() -> float | None:
 def record_launch_end(
     run: Path, active_nodes: int, reason: str, *, requeues: bool, hit_time_limit: bool = False
 ) -> None:
-    """Record that the job's latest attempt has ended now, if the folder holds a run. Local."""
+    """Record that the job's latest attempt has ended now, if the folder holds a run."""
     if claim := latest_lock_number(run):
         usage = current_job_node_usage(time.time(), active_nodes)
         end = LaunchEnd(usage, claim, active_nodes, reason, requeues, hit_time_limit)
@@ -75,7 +75,7 @@ def record_launch_end(
 
 
 def read_launch_ends(run: Path) -> list[LaunchEnd]:
-    """Return the recorded ends of a run's attempts, oldest first, without damaged ones. Local.
+    """Return the recorded ends of a run's attempts, oldest first, without damaged ones.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote the file.

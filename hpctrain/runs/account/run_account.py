@@ -68,7 +68,7 @@ class RunAccount:
 
 
 def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
-    """Return the account of a run, which may still be running. Local.
+    """Return the account of a run, which may still be running.
 
     Args:
         run: The run folder.

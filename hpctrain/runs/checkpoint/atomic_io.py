@@ -31,7 +31,7 @@ PRIVATE_MODE = 0o600
 
 
 def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
-    """Replace a file's content atomically and fsync it: readers see the old or the new. Local.
+    """Replace a file's content atomically and fsync it: readers see the old or the new.
 
     Args:
         path: The file.
@@ -55,7 +55,7 @@ def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
 
 
 def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> None:
-    """Truncate a file by atomically replacing it with a copy of its first bytes. Local.
+    """Truncate a file by atomically replacing it with a copy of its first bytes.
 
     Args:
         path: The file.
@@ -95,7 +95,7 @@ def _create_new_file(path: Path, mode: int = 0o666) -> int:
 def reopen_if_replaced(
     path: Path, descriptor: int, before: Callable[[], None] = lambda: None
 ) -> int:
-    """Return a file descriptor for appending to `path`, reopened if the file was replaced. Local.
+    """Return a file descriptor for appending to `path`, reopened if the file was replaced.
 
     If the user removed the file while the run writes it, it is recreated with its full content.
 
@@ -129,7 +129,7 @@ def reopen_if_replaced(
 
 
 def fsync_folder(path: Path) -> None:
-    """Flush a folder's directory entries to the disk, which makes a rename durable. Local."""
+    """Flush a folder's directory entries to the disk, which makes a rename durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -142,7 +142,7 @@ def fsync_folder(path: Path) -> None:
 
 
 def get_errno(error: BaseException) -> int:
-    """Return the errno of an exception, or 0 if it has none. Local.
+    """Return the errno of an exception, or 0 if it has none.
 
     safetensors raises its own exception type, whose message contains the errno.
     """
@@ -153,23 +153,20 @@ def get_errno(error: BaseException) -> int:
 
 
 def format_os_error(error: BaseException) -> str:
-    """Return an exception's OS message ("No space left on device"), else its type and text.
-
-    Local.
-    """
+    """Return an exception's OS message ("No space left on device"), else its type and text."""
     number = get_errno(error)
     return os.strerror(number) if number else f"{type(error).__name__}: {error}"
 
 
 def write_error_class(number: int | None) -> type[WriteError]:
-    """Return the exception class for a write that failed with the errno `number`. Local."""
+    """Return the exception class for a write that failed with the errno `number`."""
     is_transient = number and is_transient_io_error(OSError(number, os.strerror(number)))
     return WriteTimeoutError if is_transient else WriteError
 
 
 @contextmanager
 def raise_transient_read_errors(path: Path) -> Iterator[None]:
-    """Raise temporary file system failures as errors distinct from a damaged file. Local.
+    """Raise temporary file system failures as errors distinct from a damaged file.
 
     Raises:
         TransientIOError: The file system failed while the block read `path`.
@@ -186,7 +183,7 @@ def raise_transient_read_errors(path: Path) -> Iterator[None]:
 
 
 def file_mode(path: Path, *, follow_symlinks: bool = True) -> int:
-    """Return the `st_mode` of a path, or 0 if nothing is there. Local.
+    """Return the `st_mode` of a path, or 0 if nothing is there.
 
     Since Python 3.14, `Path.exists` and similar methods return False after an I/O error too.
 

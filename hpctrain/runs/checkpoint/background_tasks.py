@@ -30,7 +30,7 @@ _T = TypeVar("_T")
 
 
 def run_in_background(work: Callable[[], _T]) -> Future[_T]:
-    """Call a function in another thread. Unlike a thread pool, this works at exit. Local."""
+    """Call a function in another thread. Unlike a thread pool, this works at exit."""
     future: Future[_T] = Future()
 
     def run() -> None:
@@ -73,7 +73,7 @@ class CheckpointTaskRunner:
         self._failure_code = 0
 
     def start_task(self, name: str, work: Callable[[], None] | None) -> None:
-        """Start the next checkpoint I/O task in a background thread. Local.
+        """Start the next checkpoint I/O task in a background thread.
 
         All ranks call this, to keep their task numbers equal. A rank with nothing to do passes None
         as `work`.
@@ -86,7 +86,7 @@ class CheckpointTaskRunner:
         self._thread = _start_or_run(name, lambda: self._run_and_record_outcome(name, work))
 
     def wait_for_current_task(self) -> None:
-        """Block until this rank's background checkpoint task has finished. Local.
+        """Block until this rank's background checkpoint task has finished.
 
         Raises:
             WriteError: The task has not finished within the I/O timeout.
@@ -95,7 +95,7 @@ class CheckpointTaskRunner:
             wait_for_io(make_timed_join(self._thread), self._thread.name)
 
     def status_for_allreduce(self) -> tuple[float, float]:
-        """Encode this rank's last finished and last failed task as two floats. Local.
+        """Encode this rank's last finished and last failed task as two floats.
 
         The caller all-reduces them with max, so that all ranks learn the state of the background
         work. The first value is negated, so that its maximum is that of the slowest rank.
@@ -105,14 +105,14 @@ class CheckpointTaskRunner:
         return float(-done), float(self._failure_code)
 
     def all_ranks_finished(self, progress: float) -> bool:
-        """Return True if every rank has finished the current background task. Local.
+        """Return True if every rank has finished the current background task.
 
         `progress` is the max all-reduce of the ranks' negated numbers of their last finished task.
         """
         return -int(progress) >= self.task_id
 
     def describe_failure(self, failed: float) -> str:
-        """Return "rank N: reason" if the current background task failed on a rank, else "". Local.
+        """Return "rank N: reason" if the current background task failed on a rank, else "".
 
         `failed` is the max all-reduce of the ranks' failure codes, which encode task, errno and
         rank.
@@ -126,7 +126,7 @@ class CheckpointTaskRunner:
         return f"rank {rank}: {os.strerror(number) if number else 'see its log'}"
 
     def failure_errno(self, failed: float) -> int:
-        """Return the errno with which the current background task failed on a rank, or 0. Local.
+        """Return the errno with which the current background task failed on a rank, or 0.
 
         `failed` is the max all-reduce of the ranks' failure codes, which encode task, errno and
         rank.

@@ -19,7 +19,7 @@ PieceReader = Callable[[slice], Tensor]
 
 
 class PieceSum:
-    """The weighted sum of pieces of one flat vector. Only requested slices are read. Local.
+    """The weighted sum of pieces of one flat vector. Only requested slices are read.
 
     Args:
         pieces: For each piece its ranges, a function that reads it, and its weight.
@@ -49,19 +49,19 @@ class PieceSum:
 
 
 def split_into_blocks(start: int, stop: int) -> list[slice]:
-    """Divide a range into slices of at most `BLOCK_ELEMENTS`. Local."""
+    """Divide a range into slices of at most `BLOCK_ELEMENTS`."""
     return [slice(at, min(at + BLOCK_ELEMENTS, stop)) for at in range(start, stop, BLOCK_ELEMENTS)]
 
 
 def count_elements(spans: Sequence[StridedRange]) -> int:
-    """Return the length of the tensor that holds these ranges. Local."""
+    """Return the length of the tensor that holds these ranges."""
     return sum(span.count_below(span.stop) for span in spans)
 
 
 def copy_block_to_piece(
     piece: Tensor, spans: Sequence[StridedRange], block: slice, values: Tensor
 ) -> None:
-    """Copy the `values` of a slice of the vector into the tensor that holds `spans`. Local."""
+    """Copy the `values` of a slice of the vector into the tensor that holds `spans`."""
     for span, offset in _with_offsets(spans):
         first = span.count_below(block.start)
         last = span.count_below(block.stop)

@@ -15,7 +15,7 @@ _MAX_WAITING_CHUNKS = 8
 
 
 def hash_chunks(chunks: Iterable[bytes | memoryview]) -> dict[str, Any]:
-    """Return `{"bytes": size, "sha256": hex digest}` of consecutive chunks of bytes. Local.
+    """Return `{"bytes": size, "sha256": hex digest}` of consecutive chunks of bytes.
 
     A chunk is hashed while the iterator produces the next ones, so the iterator must not reuse
     their memory.

@@ -26,7 +26,7 @@ _MAX_HEADER_BYTES = 100_000_000
 
 
 class TensorKeeper:
-    """Hashes this rank's checkpoint files, and keeps their tensors. Local.
+    """Hashes this rank's checkpoint files, and keeps their tensors.
 
     The kept tensors are used only after the checkpoint has passed verification on all ranks.
     """

@@ -99,22 +99,22 @@ class VerifiedCheckpoint:
 
 
 def step_folder_name(step: int) -> str:
-    """Return the folder name of the checkpoint of `step`, such as "step-00000100". Local."""
+    """Return the folder name of the checkpoint of `step`, such as "step-00000100"."""
     return f"step-{step:08d}"
 
 
 def rank_file_stem(rank: int) -> str:
-    """Return the stem of one rank's checkpoint file names, such as "rank-00002". Local."""
+    """Return the stem of one rank's checkpoint file names, such as "rank-00002"."""
     return f"rank-{rank:05d}"
 
 
 def writer_of(name: str) -> int:
-    """Return the rank that writes the checkpoint file of this name. Local."""
+    """Return the rank that writes the checkpoint file of this name."""
     return int(name.removeprefix("rank-").partition(".")[0]) if name.startswith("rank-") else 0
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
-    """List the complete checkpoints in a folder, newest first, without verifying them. Local.
+    """List the complete checkpoints in a folder, newest first, without verifying them.
 
     Returns an empty list if the folder does not exist.
 
@@ -133,19 +133,19 @@ def list_checkpoints(folder: Path) -> list[Path]:
 
 
 def find_newest_step(folder: Path) -> int:
-    """Return the step of the newest complete checkpoint in a folder, or 0. Local."""
+    """Return the step of the newest complete checkpoint in a folder, or 0."""
     saved = list_checkpoints(folder)
     return int(saved[0].stem.removeprefix("step-")) if saved else 0
 
 
 def hash_file(path: Path) -> dict[str, Any]:
-    """Return a file's size and hash as `{"bytes": size, "sha256": hex digest}`. Local."""
+    """Return a file's size and hash as `{"bytes": size, "sha256": hex digest}`."""
     with open(path, "rb", buffering=0) as file:
         return hash_chunks(iter(lambda: file.read(CHUNK_BYTES), b""))
 
 
 def write_manifest(folder: Path, step: int, size: int, files: dict[str, Any]) -> None:
-    """Write manifest.json, with the size and hash of every checkpoint file, atomically. Local.
+    """Write manifest.json, with the size and hash of every checkpoint file, atomically.
 
     Raises:
         OSError: The file cannot be written.
@@ -156,7 +156,7 @@ def write_manifest(folder: Path, step: int, size: int, files: dict[str, Any]) ->
 
 
 def check_files(folder: Path, files: dict[str, Any], hasher: FileHasher = hash_file) -> None:
-    """Check files against their entries in a manifest, reading each once. Local.
+    """Check files against their entries in a manifest, reading each once.
 
     Raises:
         DataError: A file is missing, truncated or changed. The message names the first.
@@ -166,7 +166,7 @@ def check_files(folder: Path, files: dict[str, Any], hasher: FileHasher = hash_f
 
 
 def verify_checkpoint(folder: Path, check: FileCheck = check_files) -> VerifiedCheckpoint:
-    """Check every file of a checkpoint against the sizes and hashes in its manifest. Local.
+    """Check every file of a checkpoint against the sizes and hashes in its manifest.
 
     Raises:
         DataError: A file is missing, truncated, changed or unlisted. The message names the first.
@@ -195,7 +195,7 @@ def verify_checkpoint(folder: Path, check: FileCheck = check_files) -> VerifiedC
 def find_latest_checkpoint(
     folder: Path, check: FileCheck = check_files
 ) -> VerifiedCheckpoint | None:
-    """Return the newest valid checkpoint, or None if the folder has no checkpoints. Local, rank 0.
+    """Return the newest valid checkpoint, or None if the folder has no checkpoints. Rank 0 only.
 
     A damaged checkpoint is logged with its file and reason, and the next older one is tried.
 
@@ -231,8 +231,6 @@ def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> Verif
     The path is either a checkpoint folder, or a training output folder whose newest valid
     checkpoint is used.
 
-    Local.
-
     Raises:
         UsageError: The path holds no checkpoint.
         DataError: The checkpoint is damaged.
@@ -253,7 +251,7 @@ def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> Verif
 
 
 def remove_partial_checkpoints(folder: Path) -> None:
-    """Delete half-written and half-deleted checkpoints left by killed jobs. Local, rank 0.
+    """Delete half-written and half-deleted checkpoints left by killed jobs. Rank 0 only.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """
@@ -269,7 +267,7 @@ def remove_partial_checkpoints(folder: Path) -> None:
 
 
 def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None:
-    """Rename a complete temporary checkpoint folder to its final name, durably. Local, rank 0.
+    """Rename a complete temporary checkpoint folder to its final name, durably. Rank 0 only.
 
     An older checkpoint of the same step, such as a rejected one, is replaced.
 
@@ -291,7 +289,7 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
 def prune_checkpoints(
     folder: Path, keep: int, attempt: int, rejected: Collection[str] = ()
 ) -> None:
-    """Delete all but the newest `keep` checkpoints. Local, rank 0.
+    """Delete all but the newest `keep` checkpoints. Rank 0 only.
 
     Those in `rejected` are neither counted nor deleted, since the user may want to inspect them.
 

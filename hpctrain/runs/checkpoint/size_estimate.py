@@ -58,7 +58,7 @@ def is_dropped_when_compact(part: str, placed: Placed) -> bool:
 
 
 def extrapolate_size(parts: Mapping[str, State], size: int) -> CheckpointSize:
-    """Estimate a checkpoint's size from one rank's states, as if all ranks were alike. Local."""
+    """Estimate a checkpoint's size from one rank's states, as if all ranks were alike."""
     of_rank = parts.get("replicas", State()).counters.get("of_rank", "0")
     n_replicas = len(set(str(of_rank).split()))
     exact = compact = 0.0

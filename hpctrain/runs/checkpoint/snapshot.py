@@ -78,7 +78,7 @@ class CheckpointHostBuffers:
     def take_snapshot(
         self, step: int, parts: dict[str, State], version: int = VERSION
     ) -> CheckpointSnapshot:
-        """Copy this rank's checkpoint data to host memory, to be written in the background. Local.
+        """Copy this rank's checkpoint data to host memory, to be written in the background.
 
         The buffers of the previous snapshot are overwritten.
 
@@ -156,7 +156,7 @@ class CheckpointHostBuffers:
 
 
 def check_tensor_reshardable(key: str, placed: Placed) -> None:
-    """Check that a checkpoint tensor could be restored at another world size as declared. Local.
+    """Check that a checkpoint tensor could be restored at another world size as declared.
 
     For example, a shard must be 1-D, and a tensor to be summed over ranks needs a suitable dtype.
 
@@ -186,7 +186,7 @@ def check_tensor_reshardable(key: str, placed: Placed) -> None:
 
 
 def write_snapshot(snapshot: CheckpointSnapshot, folder: Path) -> None:
-    """Write and fsync this rank's checkpoint files in the temporary `folder`. Local.
+    """Write and fsync this rank's checkpoint files in the temporary `folder`.
 
     `rank-XXXXX.json` is written last, and holds the sizes and hashes of the other files.
 
@@ -243,7 +243,7 @@ def _tensor_metadata_to_dict(entry: TensorMetadata) -> dict[str, Any]:
 
 
 def scalar_to_json(key: str, value: Counter) -> Any:
-    """Convert a checkpoint scalar to a JSON value that preserves its type, inf and NaN. Local.
+    """Convert a checkpoint scalar to a JSON value that preserves its type, inf and NaN.
 
     Raises:
         ValueError: The value is not an int, float, str, bool or None.
@@ -257,5 +257,5 @@ def scalar_to_json(key: str, value: Counter) -> Any:
 
 
 def scalar_from_json(value: Any) -> Counter:
-    """Convert a checkpoint scalar from JSON back to Python, restoring inf and NaN. Local."""
+    """Convert a checkpoint scalar from JSON back to Python, restoring inf and NaN."""
     return float(value["float"]) if isinstance(value, dict) else value

@@ -33,7 +33,7 @@ LIBC = ctypes.CDLL(None)
 def write_safetensors(
     path: Path, tensors: dict[str, Tensor], metadata: dict[str, str] | None = None
 ) -> dict[str, Any]:
-    """Write tensors to a safetensors file, fsync it, and return its size and hash. Local.
+    """Write tensors to a safetensors file, fsync it, and return its size and hash.
 
     Raises:
         OSError: The disk is full or the folder is not writable.

@@ -43,7 +43,7 @@ class ArchiveError(Exception):
 
 
 class FrozenCode:
-    """The contents of an archive, looked up by the paths of the original files. Local.
+    """The contents of an archive, looked up by the paths of the original files.
 
     The file is read once and stays compressed in memory, so no later import can fail to read it.
 
@@ -104,18 +104,18 @@ class FrozenCode:
 
 
 def member_name(name: str) -> str:
-    """Return the name in the zip file for a path of the manifest. Local, pure."""
+    """Return the name in the zip file for a path of the manifest. Pure."""
     name = os.fsencode(name).decode(errors="backslashreplace")  # zip needs valid UTF-8
     return f"outside{name}" if os.path.isabs(name) else f"project/{name}"
 
 
 def compute_checksum(archive: bytes) -> bytes:
-    """Return the bytes with which an undamaged archive ends. Local, pure."""
+    """Return the bytes with which an undamaged archive ends. Pure."""
     return b"%08x" % zlib.crc32(memoryview(archive)[:-CHECKSUM_BYTES])
 
 
 def read_own_file(path: str) -> bytes:
-    """Read a file that decides which code runs. Local.
+    """Read a file that decides which code runs.
 
     The file must belong to this user. Another user with write access to the job's folder could
     replace the file, but would then be its owner.
@@ -133,7 +133,7 @@ def read_own_file(path: str) -> bytes:
 
 
 def make_read_error(path: str, error: OSError) -> ArchiveError:
-    """Describe a failed read, and ask for a retry if the file system is at fault. Local, pure."""
+    """Describe a failed read, and ask for a retry if the file system is at fault. Pure."""
     permanent = (FileNotFoundError, PermissionError, IsADirectoryError, NotADirectoryError)
     exit_code = _EXIT_DATA if isinstance(error, permanent) else _EXIT_RETRY
     return ArchiveError(path, f"cannot be read: {error.strerror}", exit_code)

@@ -34,7 +34,7 @@ _NOT_IN_USE = (
 def record_code_and_packages(folder: Path, attempt: int) -> dict[str, Any]:
     """Log how the code and the packages have changed, and return the entries for env.json.
 
-    Call it before the previous attempt's env.json is replaced. Local, rank 0.
+    Call it before the previous attempt's env.json is replaced. Rank 0 only.
     """
     earlier = _read_environment(folder)
     packages = list_packages()
@@ -68,7 +68,7 @@ def record_code_and_packages(folder: Path, attempt: int) -> dict[str, Any]:
 
 
 def read_code_status(folder: Path) -> dict[str, Any]:
-    """Return what is known about a run's code, as JSON values. Local.
+    """Return what is known about a run's code, as JSON values.
 
     `changed_files` compares the archive with the files as they are now. It is None if there is no
     archive that this user can read.
@@ -95,17 +95,17 @@ def read_code_status(folder: Path) -> dict[str, Any]:
 
 
 def format_code_rows(folder: Path) -> list[tuple[str, str]]:
-    """Return the (label, text) rows of `hpctrain status` on a run's code and packages. Local."""
+    """Return the (label, text) rows of `hpctrain status` on a run's code and packages."""
     return _format_rows(read_code_status(folder))
 
 
 def make_file_stamp(info: os.stat_result) -> str:
-    """Return a text that changes when a file is edited or replaced. Local, pure."""
+    """Return a text that changes when a file is edited or replaced. Pure."""
     return f"{info.st_size} {info.st_ino} {info.st_ctime_ns}"
 
 
 def find_changed_files(code: FrozenCode) -> list[str]:
-    """Name the source files that differ from the frozen ones. Local; for one rank only."""
+    """Name the source files that differ from the frozen ones. For one rank only."""
     changed = []
     for path, name in code.files.items():
         try:
@@ -121,7 +121,7 @@ def find_changed_files(code: FrozenCode) -> list[str]:
 
 
 def list_packages() -> dict[str, str]:
-    """Return the versions of Python and of all installed packages. Local.
+    """Return the versions of Python and of all installed packages.
 
     They come from the names of the metadata folders. `importlib.metadata` would open hundreds of
     files on a shared file system.

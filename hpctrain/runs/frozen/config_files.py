@@ -24,7 +24,7 @@ _MAX_BYTES = 1 << 20
 def select_config_files(
     program: Sequence[str], candidates: Iterable[str], code_folders: set[str]
 ) -> list[str]:
-    """Return the configuration files of a command line, and the candidates beside code. Local."""
+    """Return the configuration files of a command line, and the candidates beside code."""
     words = [word for text in program for word in text.split("=", 1)]
     words += re.split(r"[\s=]+", " ".join(program))  # as in bash -c "..."
     named = []
@@ -43,7 +43,7 @@ def select_config_files(
 
 
 def read_checksum(path: str) -> int | None:
-    """Return a file's checksum, or None if it is missing, unreadable or large. Local."""
+    """Return a file's checksum, or None if it is missing, unreadable or large."""
     try:
         return zlib.crc32(read_with_size_limit(Path(path), _MAX_BYTES))
     except OSError:

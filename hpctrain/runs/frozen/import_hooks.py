@@ -35,7 +35,7 @@ _LOADERS = (
 
 
 def add_startup_hook() -> None:
-    """Make the Python programs that this process starts run our sitecustomize.py first. Local."""
+    """Make the Python programs that this process starts run our sitecustomize.py first."""
     startup = os.path.join(os.path.dirname(__file__), "startup")
     search_path = os.environ.get("PYTHONPATH", "")
     if not search_path.startswith(startup):
@@ -43,14 +43,14 @@ def add_startup_hook() -> None:
 
 
 def get_active_code() -> FrozenCode | None:
-    """Return the frozen code that this process runs, or None. Local."""
+    """Return the frozen code that this process runs, or None."""
     # A global variable would not do, because sitecustomize loads its own copy of this module.
     codes = (getattr(finder, "hpctrain_frozen_code", None) for finder in sys.meta_path)
     return next(filter(None, codes), None)
 
 
 def install_hooks(code: FrozenCode) -> None:
-    """Make all later imports, tracebacks and `inspect` calls use the frozen source. Local."""
+    """Make all later imports, tracebacks and `inspect` calls use the frozen source."""
     if get_active_code():
         return
 
@@ -70,7 +70,7 @@ def install_hooks(code: FrozenCode) -> None:
 
 
 def redirect_main_script(resolve: Callable[[str], str]) -> None:
-    """Make `python SCRIPT` load the script through `runpy`. Call it while Python starts. Local.
+    """Make `python SCRIPT` load the script through `runpy`. Call it while Python starts.
 
     Python first offers the script's path to the path hooks, since it may be a zip application. If
     one accepts, Python runs that finder's `__main__` and never opens the file.
@@ -90,7 +90,7 @@ def redirect_main_script(resolve: Callable[[str], str]) -> None:
 
 
 def observe_main_module(on_exit: Callable[[SystemExit], None]) -> None:
-    """Report the `SystemExit` that ends `python -m` or a redirected script. Local.
+    """Report the `SystemExit` that ends `python -m` or a redirected script.
 
     Python has no hook for that, but it starts both by calling one function of `runpy`.
     """

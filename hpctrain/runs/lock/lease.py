@@ -96,7 +96,7 @@ class RunFolderLock:
     def raise_if_lost(self) -> None:
         """Raise an error if this job no longer holds the lock on its output folder.
 
-        The lock is renewed first if necessary. Local, any thread.
+        The lock is renewed first if necessary. It is thread-safe.
 
         Call it before writing to the run folder.
 
@@ -121,7 +121,7 @@ class RunFolderLock:
             )
 
     def release(self) -> None:
-        """Release the lock on the run folder. Does nothing if another job has taken over. Local."""
+        """Release the lock on the run folder. Does nothing if another job has taken over."""
         self._released.set()
         with self._lock:
             self._lost = True
@@ -177,7 +177,7 @@ def acquire_folder_lock(
     timing: FolderLockTimeouts = DEFAULT_TIMING,
     environment: Mapping[str, str] = os.environ,
 ) -> RunFolderLock:
-    """Lock a training output folder, so that no other job writes to it. Local, rank 0.
+    """Lock a training output folder, so that no other job writes to it. Rank 0 only.
 
     If another job holds the lock, this waits for it to end, or takes over if it has died.
 
@@ -214,7 +214,7 @@ def acquire_folder_lock(
 
 
 def latest_lock_number(run: Path) -> int:
-    """Return the sequence number of the latest lock taken on a training output folder. Local.
+    """Return the sequence number of the latest lock taken on a training output folder.
 
     Each job that locks the folder takes the next number, from 1. Returns 0 if it was never locked.
     """
@@ -228,7 +228,7 @@ def latest_lock_number(run: Path) -> int:
 
 
 def find_lock_owner(run: Path) -> LockOwner | None:
-    """Return the live process that has locked a training output folder, or None. Local.
+    """Return the live process that has locked a training output folder, or None.
 
     An owner on another host counts as alive, since that cannot be checked from here.
     """

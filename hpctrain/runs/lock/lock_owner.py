@@ -49,7 +49,7 @@ class LockOwner:
     def for_current_process(
         cls, environment: Mapping[str, str] = os.environ, folder: str = ""
     ) -> LockOwner:
-        """Describe the current process as a lock owner, with a new random token. Local."""
+        """Describe the current process as a lock owner, with a new random token."""
         restart = environment.get("SLURM_RESTART_COUNT", "")
         process = get_process_identity(environment)
         process["restart"] = int(restart) if restart.isdigit() else 0
@@ -57,7 +57,7 @@ class LockOwner:
 
     @classmethod
     def from_file(cls, path: Path) -> LockOwner | None:
-        """Read a lock owner from a JSON file, or return None if the file does not exist. Local.
+        """Read a lock owner from a JSON file, or return None if the file does not exist.
 
         A file that a power failure left empty or damaged gives `UNKNOWN_OWNER`.
 
@@ -75,7 +75,7 @@ class LockOwner:
             return UNKNOWN_OWNER
 
     def to_json(self) -> str:
-        """Serialize the lock owner as the content of owner.json. Local."""
+        """Serialize the lock owner as the content of owner.json."""
         return json.dumps(asdict(self), indent=1) + "\n"
 
     def __str__(self) -> str:
@@ -85,10 +85,7 @@ class LockOwner:
         return f"process {self.pid} on {self.host}{job}"
 
     def is_alive(self) -> bool | None:
-        """Return whether the process that took the lock is alive; None if this host cannot tell.
-
-        Local.
-        """
+        """Return whether the process that took the lock is alive; None if this host cannot tell."""
         if not self.machine or self.pid_start is None:
             return None
         if (self.host, self.machine) != (socket.gethostname(), _get_machine_id()):
@@ -100,7 +97,7 @@ class LockOwner:
     ) -> bool:
         """Return True if `other` is a restart or follow-up of the batch job that took the lock.
 
-        `other` is the current process, which may then take over without waiting for expiry. Local.
+        `other` is the current process, which may then take over without waiting for expiry.
 
         PBS does not count reruns. But two launches within one PBS job share its first node, where
         the owner's process can be checked; so the same job id on another machine means a rerun.

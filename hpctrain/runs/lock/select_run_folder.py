@@ -35,7 +35,7 @@ class SelectedRunFolder:
 def select_run_folder(
     name: str, out: Path | None, resume: str, base: Path = RUNS_DIR, busy: Collection[Path] = ()
 ) -> SelectedRunFolder:
-    """Select the run folder from `--out` and `--resume`, and create it if needed. Local, rank 0.
+    """Select the run folder from `--out` and `--resume`, and create it if needed. Rank 0 only.
 
     The caller broadcasts the result. Another job may still be using the folder, so the caller
     acquires the lease (lease.py) and then selects again.
@@ -98,7 +98,7 @@ def _is_user_file(name: str) -> bool:
 
 
 def has_checkpoint(path: Path) -> bool:
-    """Return True if the run folder holds a complete checkpoint, without verifying it. Local."""
+    """Return True if the run folder holds a complete checkpoint, without verifying it."""
     folders = manifest.list_checkpoints(path / "checkpoints")
     return any(file_mode(folder / manifest.MANIFEST_FILE) for folder in folders)
 
@@ -174,7 +174,7 @@ def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
 
 
 def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
-    """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint. Local.
+    """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint.
 
     Folders in `busy`, which other jobs are using, are skipped. Returns None if there is none.
     """

@@ -19,14 +19,11 @@ Submit = Callable[[Task], None]
 
 
 def no_op() -> None:
-    """Do nothing. It is the default callback for file writers that have no folder lock to check.
-
-    Local.
-    """
+    """Do nothing. It is the default callback for file writers that have no folder lock to check."""
 
 
 def run_synchronously(work: Task) -> None:
-    """Run a file-writing function right away in the calling thread. Local.
+    """Run a file-writing function right away in the calling thread.
 
     It is the default where no `BackgroundFileWriter` thread is used.
     """
@@ -62,7 +59,7 @@ class BackgroundFileWriter:
         self._thread = threading.Thread(target=self._worker_loop, name="writer", daemon=True)
 
     def submit(self, task: Task) -> None:
-        """Queue a write task without waiting for any file I/O. Local, any thread.
+        """Queue a write task without waiting for any file I/O. It is thread-safe.
 
         Raises:
             Exception: The exception of an earlier task.
@@ -74,7 +71,7 @@ class BackgroundFileWriter:
         self._raise_if_failed()
 
     def wait_for_tasks(self) -> None:
-        """Block until all queued file writes have run. Local, any thread but the worker.
+        """Block until all queued file writes have run. Not for the worker thread.
 
         Raises:
             Exception: The exception of a task.

@@ -37,7 +37,7 @@ class BatchSizeLogWriter(JsonlWriter):
         super().__init__(path, step=step - 1, submit=submit, check_lease=check_lease)
 
     def write_batch_size(self, step: int, samples: int, decision: Decision) -> None:
-        """Log a chosen global batch size, with its learning-rate factor and its reason. Local.
+        """Log a chosen global batch size, with its learning-rate factor and its reason.
 
         The line also holds the statistics that the choice was based on.
         """

@@ -75,12 +75,12 @@ class JsonlWriter:
             raise make_write_error(path, error) from None
 
     def append(self, line: Line) -> None:
-        """Buffer one line as JSON, and schedule its write to the file. Local."""
+        """Buffer one line as JSON, and schedule its write to the file."""
         self._buffer_lines([], encode_json_line(line).encode() + b"\n")
         self._submit(self.write_buffered_lines)
 
     def write_buffered_lines(self) -> None:
-        """Write the buffered lines to the file, or keep them if that fails. Local, one thread."""
+        """Write the buffered lines to the file, or keep them if that fails. Not thread-safe."""
         with self._lock:
             lines = self._pending
             self._pending = []
@@ -104,7 +104,7 @@ class JsonlWriter:
             self._warned = False
 
     def flush_to_disk(self) -> None:
-        """Write the buffered lines and fsync the file. Local, one thread."""
+        """Write the buffered lines and fsync the file. Not thread-safe."""
         self.write_buffered_lines()
         try:
             os.fsync(self._file)
@@ -112,7 +112,7 @@ class JsonlWriter:
             log.warning("%s: %s", self.path, format_os_error(error))
 
     def close(self) -> None:
-        """Flush the buffered lines to the disk and close the file. Local.
+        """Flush the buffered lines to the disk and close the file.
 
         Raises:
             WriteError: Some lines could not be written.
@@ -154,7 +154,7 @@ class JsonlWriter:
 
 
 def encode_json_line(line: Line) -> str:
-    """Serialize a log record as one line of JSON. Local.
+    """Serialize a log record as one line of JSON.
 
     JSON has no inf or NaN, so these become null and are listed under the key `non_finite`.
     """
@@ -174,7 +174,7 @@ def _nullify_non_finite(value: Any, name: str, replaced: dict[str, str]) -> Any:
 
 
 def read_jsonl(path: Path) -> Iterator[Line]:
-    """Yield the parsed lines of a JSON lines file, skipping incomplete and damaged ones. Local.
+    """Yield the parsed lines of a JSON lines file, skipping incomplete and damaged ones.
 
     Raises:
         OSError: The file is missing or cannot be read.
@@ -186,7 +186,7 @@ def read_jsonl(path: Path) -> Iterator[Line]:
 
 
 def parse_json_line(raw: bytes) -> Line | None:
-    """Parse one line of a JSON lines file; return None if it is incomplete or damaged. Local."""
+    """Parse one line of a JSON lines file; return None if it is incomplete or damaged."""
     if not raw.endswith(b"\n"):
         return None
     try:

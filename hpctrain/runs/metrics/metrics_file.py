@@ -206,12 +206,12 @@ _FIELD_TYPES: dict[str, type] = {
 
 
 def format_metric(name: str, value: float) -> str:
-    """Format a metric for display: accuracy as a percentage, others with 4 digits. Local, pure."""
+    """Format a metric for display: accuracy as a percentage, others with 4 digits. Pure."""
     return f"{100 * value:.2f} %" if name == "accuracy" else f"{value:.4g}"
 
 
 def drop_mistyped_fields(line: Line | None) -> Line | None:
-    """Return a line of metrics.jsonl without its wrongly typed fields. Local.
+    """Return a line of metrics.jsonl without its wrongly typed fields.
 
     Users or later releases may have written such fields. Returns None if the line has no valid
     `kind` and `step`.
@@ -246,7 +246,7 @@ class MetricsWriter(JsonlWriter):
         self.attempt = attempt
 
     def write(self, kind: LineKind, step: int, **fields: Any) -> Line:
-        """Append one record, such as a training step or an evaluation, to metrics.jsonl. Local.
+        """Append one record, such as a training step or an evaluation, to metrics.jsonl.
 
         The fields of `FIELDS[kind]` that are not given are written as null.
 

@@ -14,7 +14,7 @@ _BLOCK_BYTES = 1 << 17
 def read_lines_reversed(
     path: Path, substring: bytes = b"", last_bytes: int | None = None
 ) -> Iterator[tuple[int, bytes]]:
-    """Yield the byte offset and content of each line of a file, from the last to the first. Local.
+    """Yield the byte offset and content of each line of a file, from the last to the first.
 
     Lines include their line break. With `substring`, only lines that contain it are yielded, which
     is much faster if they are rare. With `last_bytes`, only that much of the file's end is read, or

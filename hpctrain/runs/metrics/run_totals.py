@@ -25,7 +25,7 @@ START_FIELDS = ("after_step", "after_samples")
 
 
 def read_time_and_bytes_totals(path: Path, step: int, samples: int = 0) -> dict[str, float]:
-    """Sum the training time and bytes sent in metrics.jsonl, up to this step. Local.
+    """Sum the training time and bytes sent in metrics.jsonl, up to this step.
 
     Returns the fields of a "totals" line. The file is read backwards, up to the last such line.
     `samples` is the sample count at `step`, where the totals begin if the file has no steps.

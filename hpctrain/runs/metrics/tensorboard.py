@@ -67,10 +67,7 @@ class TensorBoardWriter:
         self._pending: deque[Line] = deque(maxlen=_MAX_PENDING_LINES)
 
     def log_metrics(self, line: Line) -> None:
-        """Queue the numeric fields of a metrics line to be written as TensorBoard scalars.
-
-        Local.
-        """
+        """Queue the numeric fields of a metrics line to be written as TensorBoard scalars."""
         self._pending.append(line)
         self._submit(self._write_queued_metrics)
 
@@ -109,7 +106,7 @@ class TensorBoardWriter:
         self._is_disabled = True
 
     def close(self) -> None:
-        """Close the TensorBoard event file; a write error is only logged. Local."""
+        """Close the TensorBoard event file; a write error is only logged."""
         try:
             self._records.close()
         except OSError as error:

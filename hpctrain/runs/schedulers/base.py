@@ -27,7 +27,7 @@ class PendingJob:
     cluster: str = ""
 
     def writes_to_run_folder(self, run: Path) -> bool:
-        """Return True if this queued batch job will write to the given output folder. Local.
+        """Return True if this queued batch job will write to the given output folder.
 
         The folder is read from the `out=` line of its job script.
 
@@ -65,7 +65,7 @@ class Scheduler(Protocol):
     """The supported actions of a job after an early stop, with the default first."""
 
     def validate_job_script(self, script: str) -> str | None:
-        """Let the scheduler check a job script without submitting it; return its response. Local.
+        """Let the scheduler check a job script without submitting it; return its response.
 
         The result is a warning if the scheduler does not respond, and None if it has no dry run.
 
@@ -74,7 +74,7 @@ class Scheduler(Protocol):
         """
 
     def submit(self, script: Path) -> tuple[str, str]:
-        """Submit a job script, and return the job's id and cluster. Local.
+        """Submit a job script, and return the job's id and cluster.
 
         Raises:
             BackendError: The submit command is missing or rejects the job.
@@ -83,11 +83,11 @@ class Scheduler(Protocol):
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Check whether a queued batch job can never start; if so, return why and what to do.
 
-        Returns None otherwise. Local.
+        Returns None otherwise.
         """
 
     def describe_job(self, job_id: str = "", *, name: str = "", cluster: str = "") -> str | None:
-        """Return a job's queue entry as text: id, state, expected start and reason to wait. Local.
+        """Return a job's queue entry as text: id, state, expected start and reason to wait.
 
         Returns "" if the job has left the queue, and None if the scheduler does not respond.
         Without `job_id`, the user's last job called `name` is described.
@@ -96,35 +96,33 @@ class Scheduler(Protocol):
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
         """Return whether the user's jobs called `name` wait or run, or None if none is queued.
 
-        Local.
-
         Raises:
             BackendError: The scheduler does not respond.
         """
 
     def list_user_jobs(self) -> list[QueuedJob]:
-        """List the user's jobs on the default cluster; empty if there is no response. Local."""
+        """List the user's jobs on the default cluster; empty if there is no response."""
 
     def list_pending_jobs(self, name: str, cluster: str) -> list[PendingJob]:
-        """List the user's jobs called `name` that have not started yet. Local."""
+        """List the user's jobs called `name` that have not started yet."""
 
     def get_time_left_s(self, job_id: str) -> float:
-        """Return the seconds of walltime that a running job has left. Local.
+        """Return the seconds of walltime that a running job has left.
 
         Raises:
             BackendError: The scheduler does not respond or reports no limit. The message quotes it.
         """
 
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
-        """Return the command line that cancels a job, without running it. Local, pure."""
+        """Return the command line that cancels a job, without running it. Pure."""
 
     def parse_cluster_name(self, script: str) -> str:
-        """Return the cluster name that a job script's directives request, or "". Local, pure."""
+        """Return the cluster name that a job script's directives request, or "". Pure."""
 
     def detect_mpi_launcher(
         self, mpi: MpiFamily | None, environment: Mapping[str, str]
     ) -> dict[str, object]:
-        """Choose the MPI launcher (such as srun or mpirun) to use on this cluster. Local.
+        """Choose the MPI launcher (such as srun or mpirun) to use on this cluster.
 
         The result holds settings for the cluster's profile, which `hpctrain site new` writes.
 
@@ -142,8 +140,6 @@ class Scheduler(Protocol):
         """Query the batch scheduler for this cluster's settings and a description of its queues.
 
         `hpctrain site new` writes the settings to the cluster's profile and prints the description.
-
-        Local.
 
         Raises:
             BackendError: The scheduler does not respond.

@@ -29,7 +29,7 @@ _UNKNOWN_JOB_MESSAGES = ("Invalid job id", "Unknown Job", "has finished")
 
 
 def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tuple[int, str, str]:
-    """Run a command with `text` as its stdin; return its exit code, stdout and stderr. Local.
+    """Run a command with `text` as its stdin; return its exit code, stdout and stderr.
 
     Raises:
         BackendError: The command cannot be started, or times out.
@@ -57,7 +57,7 @@ def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tupl
 
 
 def check_output(*argv: str, limit_s: float = _TIMEOUT_S) -> str:
-    """Run a scheduler command with a timeout and return its stdout. Local.
+    """Run a scheduler command with a timeout and return its stdout.
 
     Raises:
         BackendError: The command cannot be started, times out or exits with an error.
@@ -69,7 +69,7 @@ def check_output(*argv: str, limit_s: float = _TIMEOUT_S) -> str:
 
 
 def try_query_scheduler(*argv: str) -> list[str] | None:
-    """Run a scheduler query such as squeue or qstat, and return its output lines. Local.
+    """Run a scheduler query such as squeue or qstat, and return its output lines.
 
     Returns None if it fails or exceeds a short timeout.
 
@@ -85,7 +85,7 @@ def try_query_scheduler(*argv: str) -> list[str] | None:
 
 
 def run_submit_command(command: tuple[str, ...], script: Path) -> str:
-    """Run a submit command (sbatch, qsub) on a job script and return its stdout. Local.
+    """Run a submit command (sbatch, qsub) on a job script and return its stdout.
 
     Raises:
         BackendError: The command is missing or rejects the job.

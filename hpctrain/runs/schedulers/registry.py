@@ -13,7 +13,7 @@ SCHEDULERS: dict[str, Scheduler] = {"slurm": SlurmScheduler(), "pbs": PbsSchedul
 
 
 def detect_scheduler() -> Scheduler | None:
-    """Return the batch scheduler whose commands are on PATH, or None. Local."""
+    """Return the batch scheduler whose commands are on PATH, or None."""
     for scheduler in SCHEDULERS.values():
         if any(shutil.which(command) for command in scheduler.commands):
             return scheduler

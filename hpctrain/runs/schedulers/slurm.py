@@ -150,7 +150,7 @@ class SlurmScheduler:
 
 
 def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
-    """Return the `srun --mpi` plugin, such as "pmix", that launches Open MPI or MPICH ranks. Local.
+    """Return the `srun --mpi` plugin, such as "pmix", that launches Open MPI or MPICH ranks.
 
     Returns:
         "" for the site's default; None where srun cannot start them.

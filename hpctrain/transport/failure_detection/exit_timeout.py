@@ -13,7 +13,7 @@ _DEFAULT_S = 20.0
 
 
 def read_exit_timeout_s() -> float:
-    """Return the seconds for which a rank with an error code waits for the others. Local.
+    """Return the seconds for which a rank with an error code waits for the others.
 
     Raises:
         UsageError: HPCTRAIN_EXIT_TIMEOUT is not a positive duration.

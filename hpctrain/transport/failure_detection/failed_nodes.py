@@ -14,7 +14,7 @@ FAILED_NODES_ENV = "HPCTRAIN_FAILED_NODES"
 
 
 def record_failed_nodes(hosts: Iterable[str], n_nodes: int) -> None:
-    """Append the short names of lost hosts to the job script's file, if it has one. Local.
+    """Append the short names of lost hosts to the job script's file, if it has one.
 
     Nothing is recorded if they are more than half of the job's `n_nodes`, because then the cause is
     more likely the network or the program.
@@ -25,7 +25,7 @@ def record_failed_nodes(hosts: Iterable[str], n_nodes: int) -> None:
 
 
 def record_own_node() -> None:
-    """Append this host to the job script's file, because one of its GPUs has failed. Local."""
+    """Append this host to the job script's file, because one of its GPUs has failed."""
     _append_names({socket.gethostname().partition(".")[0]})
 
 

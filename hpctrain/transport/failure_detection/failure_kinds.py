@@ -47,7 +47,7 @@ _OUT_OF_MEMORY = re.compile(r"out of memory|DefaultCPUAllocator|_STATUS_ALLOC_FA
 
 
 def classify_failure(error: BaseException) -> FailureKind:
-    """Return the kind of an uncaught exception. Local."""
+    """Return the kind of an uncaught exception."""
     if not isinstance(error, Exception):
         return "permanent"  # SystemExit and KeyboardInterrupt
     chain = list(errors.exception_chain(error))
@@ -71,7 +71,7 @@ def classify_failure(error: BaseException) -> FailureKind:
 
 
 def is_hidden_by_exit(error: BaseException) -> bool:
-    """Return True if `sys.exit(1)` in an exception's handler only passes that exception on. Local.
+    """Return True if `sys.exit(1)` in an exception's handler only passes that exception on.
 
     Hydra and other frameworks end like that. But an ordinary error that the script has caught
     itself, or one that stands for an exit code, as Click's do, leads to a deliberate exit.
@@ -86,7 +86,7 @@ def is_hidden_by_exit(error: BaseException) -> bool:
 
 
 def exit_code_for_exception(error: BaseException) -> int:
-    """Return the process exit code that corresponds to an exception. Local."""
+    """Return the process exit code that corresponds to an exception."""
     if isinstance(error, SystemExit):
         if error.code is None or isinstance(error.code, int):
             return error.code or 0

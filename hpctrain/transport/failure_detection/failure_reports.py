@@ -74,13 +74,13 @@ _progress = _Progress()
 
 
 def note_step(step: int | None) -> None:
-    """Remember the number of completed steps for a report; None once training has ended. Local."""
+    """Remember the number of completed steps for a report; None once training has ended."""
     _progress.step = step
     _progress.has_trained = True
 
 
 def record_exit_code(code: int) -> None:
-    """Record the code with which the script is exiting, or 0 if it continues. Local."""
+    """Record the code with which the script is exiting, or 0 if it continues."""
     _progress.exit_code = code
     _progress.hidden_error = None
 
@@ -88,13 +88,13 @@ def record_exit_code(code: int) -> None:
 def excuse_hidden_errors(excuse: Callable[[BaseException], bool]) -> None:
     """Register a predicate for exceptions that a framework catches and turns into `sys.exit(1)`.
 
-    If `excuse` returns True for such an exception, the exit code becomes 0. Local.
+    If `excuse` returns True for such an exception, the exit code becomes 0.
     """
     _progress.excuse = excuse
 
 
 def record_exit(request: SystemExit) -> None:
-    """Record an exit's code and, in a job, any exception that a framework turned into it. Local."""
+    """Record an exit's code and, in a job, any exception that a framework turned into it."""
     known_error = _progress.hidden_error  # `hpctrain run` sees the same exit a second time
     record_exit_code(exit_code_for_exception(request))
     # A SystemExit has no `__context__` until it is raised.
@@ -108,17 +108,17 @@ def record_exit(request: SystemExit) -> None:
 
 
 def get_hidden_error() -> BaseException | None:
-    """Return the exception that a framework has turned into the recorded exit, if any. Local."""
+    """Return the exception that a framework has turned into the recorded exit, if any."""
     return _progress.hidden_error
 
 
 def recorded_exit_code() -> int:
-    """Return the code with which the script is exiting, or 0 if none was recorded. Local."""
+    """Return the code with which the script is exiting, or 0 if none was recorded."""
     return _progress.exit_code
 
 
 def report_failure(error: BaseException) -> None:
-    """Tell the job script, if there is one, that an exception ends this rank. Local."""
+    """Tell the job script, if there is one, that an exception ends this rank."""
     _progress.has_failed = True
     kind = classify_failure(error)
     if kind != "lost":
@@ -126,19 +126,19 @@ def report_failure(error: BaseException) -> None:
 
 
 def report_stall(text: str, kind: FailureKind = "lost") -> None:
-    """Tell the job script, if there is one, that all ranks have stalled. Local."""
+    """Tell the job script, if there is one, that all ranks have stalled."""
     report = FailureReport(kind, EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
     _call_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
 
 
 def report_open_end() -> None:
-    """Tell the job script, if there is one, that this training may never end. Local."""
+    """Tell the job script, if there is one, that this training may never end."""
     if file := _create_file(OPEN_END_FILE):
         file.close()
 
 
 def report_crashes() -> None:
-    """In a job, make a fatal signal dump this rank's stacks into the reports folder. Local."""
+    """In a job, make a fatal signal dump this rank's stacks into the reports folder."""
     if faulthandler.is_enabled():
         return  # faulthandler is already set up, perhaps by the script; keep its output file
     if file := _create_file(f"{socket.gethostname()}-{os.getpid()}.crash"):
@@ -146,7 +146,7 @@ def report_crashes() -> None:
 
 
 def report_early_failures() -> None:
-    """Report how a script fails before it starts MPI, whose abort guard then takes over. Local."""
+    """Report how a script fails before it starts MPI, whose abort guard then takes over."""
     print_exception = sys.excepthook
 
     def report_and_exit(
@@ -165,7 +165,7 @@ def report_early_failures() -> None:
 
 
 def wait_unless_rank_was_killed(timeout_s: float) -> None:
-    """Wait for `timeout_s`, or until the job script says that a rank was killed. Local."""
+    """Wait for `timeout_s`, or until the job script says that a rank was killed."""
     folder = os.environ.get(REPORTS_ENV)
     if not folder:
         time.sleep(timeout_s)
@@ -180,7 +180,7 @@ def wait_unless_rank_was_killed(timeout_s: float) -> None:
 
 
 def read_reports(folder: Path) -> list[FailureReport]:
-    """Read the reports of an attempt. Local.
+    """Read the reports of an attempt.
 
     Raises:
         OSError: The file system has failed.

@@ -30,7 +30,7 @@ _GLOO_THREAD_NAME = b"gloo_tcp_loop"
 def exclude_threads_from_monitor() -> Iterator[None]:
     """Keep threads started in this `with` block from counting as progress of the process.
 
-    Horovod's background thread, for example, is always busy and would hide a hang. Local.
+    Horovod's background thread, for example, is always busy and would hide a hang.
     """
     tasks = Path("/proc/self/task")
     before = set(os.listdir(tasks)) if tasks.is_dir() else set()
@@ -41,7 +41,7 @@ def exclude_threads_from_monitor() -> Iterator[None]:
 
 @contextmanager
 def exclude_own_thread_from_monitor() -> Iterator[None]:
-    """Keep the calling thread's work in this `with` block from counting as progress. Local."""
+    """Keep the calling thread's work in this `with` block from counting as progress."""
     thread = str(threading.get_native_id())
     _IGNORED_THREADS.add(thread)
     try:
@@ -63,7 +63,7 @@ class _ProcessUsageCounters(NamedTuple):
 
 
 class ProcessActivityMonitor:
-    """Tells a slow startup from a hung one by the I/O and CPU counters in /proc. Local.
+    """Tells a slow startup from a hung one by the I/O and CPU counters in /proc.
 
     It detects whether this process or its descendants are reading or computing.
     """

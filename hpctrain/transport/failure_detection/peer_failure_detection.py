@@ -34,7 +34,7 @@ _WORKER_IPC_MODULE = "torch.multiprocessing.reductions"
 
 
 def is_peer_failure(error: BaseException) -> bool:
-    """Return whether an exception, or any of its causes, reports the loss of a process. Local.
+    """Return whether an exception, or any of its causes, reports the loss of a process.
 
     A lost process is another rank that died or timed out, or a DataLoader worker that was killed.
     """

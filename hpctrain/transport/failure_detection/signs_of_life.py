@@ -34,7 +34,7 @@ _WORKING_MODULES = (
 
 
 class LifeMonitor:
-    """Measures for how long a rank has shown no life. Local.
+    """Measures for how long a rank has shown no life.
 
     Args:
         main_thread: `threading.get_ident()` of the thread that trains.
@@ -105,7 +105,7 @@ class LifeMonitor:
 
 
 def is_script_in_loop(thread: int) -> bool:
-    """Return True if any of the script's frames in a thread is inside `for` or `while`. Local."""
+    """Return True if any of the script's frames in a thread is inside `for` or `while`."""
     # A loop is a backward jump over the instruction that the frame is executing.
     return any(
         jump.opcode in dis.hasjrel + dis.hasjabs and jump.argval <= frame.f_lasti <= jump.offset

@@ -92,7 +92,7 @@ def diagnose_stall(
 ) -> StallReport | None:
     """Detect from the ranks' progress messages whether the job hangs, and who holds it up.
 
-    The report names the ranks that wait, and the missing ranks that they wait for. Local.
+    The report names the ranks that wait, and the missing ranks that they wait for.
 
     A rank is missing if it is unresponsive, is not inside a communication call, or waits in an
     earlier step or bucket than others.

@@ -48,7 +48,7 @@ def _pause_garbage_collection() -> Iterator[None]:
 
 
 def get_all_thread_stacks() -> dict[int, list[FrameType]]:
-    """Return the frames of every thread by its identifier, innermost frame first. Local.
+    """Return the frames of every thread by its identifier, innermost frame first.
 
     The caller's stack starts above the caller's own frame. That frame would form a reference cycle
     with the result, and keep a step's gradients alive until the next garbage collection.
@@ -60,7 +60,7 @@ def get_all_thread_stacks() -> dict[int, list[FrameType]]:
 
 
 def read_variables(frame: FrameType) -> dict[str, object]:
-    """Return a frame's local variables, without keeping them alive as `f_locals` does. Local."""
+    """Return a frame's local variables, without keeping them alive as `f_locals` does."""
     with _pause_garbage_collection():
         variables = frame.f_locals
         by_name = dict(variables)
@@ -74,14 +74,14 @@ def read_variables(frame: FrameType) -> dict[str, object]:
 
 
 def hash_variables(frame: FrameType) -> int:
-    """Return a number that changes when a frame assigns its variables. Local."""
+    """Return a number that changes when a frame assigns its variables."""
     values = read_variables(frame).values()
     # Hash numbers by value, since a new number object often reuses the previous one's address.
     return hash(tuple(value if type(value) in (int, float) else id(value) for value in values))
 
 
 def format_all_thread_stacks() -> str:
-    """Return the stack of every thread as text, with the innermost call last. Local."""
+    """Return the stack of every thread as text, with the innermost call last."""
     names = {thread.ident: thread.name for thread in threading.enumerate()}
     lines = []
     for thread, stack in get_all_thread_stacks().items():
@@ -91,7 +91,7 @@ def format_all_thread_stacks() -> str:
 
 
 def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bool, str]:
-    """Find out whether a thread waits for other ranks, and at which line of code it is. Local.
+    """Find out whether a thread waits for other ranks, and at which line of code it is.
 
     On a GPU, the hooks of a backward pass run in threads of torch, which count as this thread.
 
@@ -118,7 +118,7 @@ def get_thread_wait_and_line(thread: int, *, uses_ddp: bool = False) -> tuple[bo
 
 
 def is_still_in_same_wait(thread: int) -> bool:
-    """Return True if a thread is still in the same hpctrain communication call as before. Local.
+    """Return True if a thread is still in the same hpctrain communication call as before.
 
     An evaluation with many short collectives thus does not look like one long wait. The script's
     own calls of torch.distributed do not count, since torch applies their groups' timeouts.

@@ -12,7 +12,7 @@ MAX_COUNT = 2**31 - 1
 
 
 def split_into_segments(vector_N: np.ndarray) -> list[np.ndarray]:
-    """Return views of a vector that each fit into one call of MPI. Local.
+    """Return views of a vector that each fit into one call of MPI.
 
     Only the last one is shorter than `MAX_COUNT`, and it may be empty. A receiver therefore notices
     a message of another size than its buffer.
@@ -25,7 +25,7 @@ def split_into_segments(vector_N: np.ndarray) -> list[np.ndarray]:
 def iter_segments_with_counts(
     vector_N: np.ndarray, counts: Sequence[int]
 ) -> Iterator[tuple[np.ndarray, list[int], list[int]]]:
-    """Yield each segment of a vector, with the length and offset of every rank's part in it. Local.
+    """Yield each segment of a vector, with the length and offset of every rank's part in it.
 
     Args:
         vector_N: The parts of all ranks, in rank order.

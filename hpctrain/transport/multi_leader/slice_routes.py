@@ -39,7 +39,7 @@ class Hop:
 
 
 def plan_hops(size: int, rank: int, levels: Sequence[Sequence[int]] = ()) -> list[Hop]:
-    """Return a rank's messages in each phase. All ranks have equally many phases. Local, pure.
+    """Return a rank's messages in each phase. All ranks have equally many phases. Pure.
 
     Args:
         size: The number of ranks.
@@ -52,7 +52,7 @@ def plan_hops(size: int, rank: int, levels: Sequence[Sequence[int]] = ()) -> lis
 
 
 def find_slice_leaders(group_of: Sequence[int]) -> list[list[int]]:
-    """Return for each slice its leader in every group. Local, pure.
+    """Return for each slice its leader in every group. Pure.
 
     Args:
         group_of: Each rank's group, numbered from 0. There are at least two groups, and fewer than
