@@ -4,11 +4,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from enum import Enum, auto
 from fractions import Fraction
 
 from hpctrain.custom_loop.resume.epoch_scale import MIN_RESOLUTION, EpochScale
 from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
 from hpctrain.runs.resume_warnings import ResumeWarnings
+
+
+class _Loop(Enum):
+    """The state of a loop whose end has changed."""
+
+    UNSCALED = auto()  # The end has changed for another reason than the world size.
+    FINISHED = auto()
+    OVER_LOADER = auto()  # It is nested, and takes its batches from a tracked loader.
+    NESTED = auto()
+    OUTER = auto()
 
 
 class LoopIndexConverter:
@@ -46,35 +57,14 @@ class LoopIndexConverter:
         """
         if self._scale.stretch == 1 or old_end == end:
             return index
-        # Early in a later loop, the index says little about an epoch's steps.
-        steps_per_epoch = (
-            old_end if is_nested else max(self._scale.steps_per_epoch(index), MIN_RESOLUTION)
-        )
-        end_has_scaled = old_end > 0 and self._scale.follows_world_size(
-            old_end, end, steps_per_epoch
-        )
-        # Treat a finished loop with a larger end as extended, even if the end happens to have grown
-        # in proportion to the batches per epoch.
-        if may_be_extended and not is_nested and old_end <= index < end:
-            end_has_scaled = False
-        schedules_follow = self._schedules.do_all_follow
-        moved = index
-        if end_has_scaled and index >= old_end:
-            moved = end
-        elif end_has_scaled and is_nested and self._has_loader:
-            # Rounding up keeps the loop from running past its loader's end.
-            fraction_done = Fraction(index, old_end) - self._scale.repeated_epochs
-            moved = max(math.ceil(fraction_done * end), 0)
-        elif end_has_scaled and (is_nested or schedules_follow):
-            # Convert an outer loop only if its schedulers were converted, so that both end
-            # together.
-            moved = self._scale.convert_step(index, old_end, end)
+        loop = self._classify(index, old_end, end, is_nested, may_be_extended)
+        moved = self._move(loop, index, old_end, end)
         if moved != index:
             self._report(
                 f"track.steps had made {index} of {old_end} steps, which now count as {moved} of "
                 f"{end}. The script's own counters are not converted"
             )
-        if not (end_has_scaled and schedules_follow):
+        if loop is _Loop.UNSCALED or not self._schedules.do_all_follow:
             self._warnings.warn(
                 "changed",
                 f"track.steps continues at {moved} of {end} on another world size. If its end "
@@ -82,3 +72,35 @@ class LoopIndexConverter:
                 "late. Keep the number of steps: `batch_size = global_batch_size // world_size`",
             )
         return moved
+
+    def _classify(
+        self, index: int, old_end: int, end: int, is_nested: bool, may_be_extended: bool
+    ) -> _Loop:
+        # Early in a later loop, the index says little about an epoch's steps.
+        steps_per_epoch = (
+            old_end if is_nested else max(self._scale.steps_per_epoch(index), MIN_RESOLUTION)
+        )
+        if old_end <= 0 or not self._scale.follows_world_size(old_end, end, steps_per_epoch):
+            return _Loop.UNSCALED
+        if index >= old_end:
+            # Treat a finished loop with a larger end as extended, even if the end happens to have
+            # grown in proportion to the batches per epoch.
+            is_extended = may_be_extended and not is_nested and index < end
+            return _Loop.UNSCALED if is_extended else _Loop.FINISHED
+        if is_nested:
+            return _Loop.OVER_LOADER if self._has_loader else _Loop.NESTED
+        return _Loop.OUTER
+
+    def _move(self, loop: _Loop, index: int, old_end: int, end: int) -> int:
+        match loop:
+            case _Loop.FINISHED:
+                return end
+            case _Loop.OVER_LOADER:
+                # Rounding up keeps the loop from running past its loader's end.
+                fraction_done = Fraction(index, old_end) - self._scale.repeated_epochs
+                return max(math.ceil(fraction_done * end), 0)
+            case _Loop.NESTED:
+                return self._scale.convert_step(index, old_end, end)
+            case _Loop.OUTER if self._schedules.do_all_follow:  # both must end together
+                return self._scale.convert_step(index, old_end, end)
+        return index

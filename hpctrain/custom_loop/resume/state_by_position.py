@@ -40,18 +40,33 @@ def refuse(
 
 def _is_by_position(name: str, state: State, parameters: Mapping[str, Tensor]) -> bool:
     if name.startswith(("exchange.", "sync.")):
-        # A rule has small tensors too, such as its count of rounds.
-        tensors = state.tensors.values()
-        return any(placed.pieces or placed.shape.numel() >= len(parameters) for placed in tensors)
-    if NAMES_KEY in state.counters:  # an optimizer, which may train copies of the weights
-        optimizers = json.loads(str(state.counters[NAMES_KEY]))
-        shapes = [p.shape for key, p in state.tensors.items() if key.startswith("param.")]
-        return any(None in names for names in optimizers) and _are_weights(shapes, parameters)
+        return _method_has_flat_vector(state, parameters)
+    if NAMES_KEY in state.counters:
+        return _optimizer_trains_copies(state, parameters)
+    return _object_lists_weights(state, parameters)
+
+
+def _method_has_flat_vector(state: State, parameters: Mapping[str, Tensor]) -> bool:
+    # A rule has small tensors too, such as its count of rounds.
+    tensors = state.tensors.values()
+    return any(placed.pieces or placed.shape.numel() >= len(parameters) for placed in tensors)
+
+
+def _optimizer_trains_copies(state: State, parameters: Mapping[str, Tensor]) -> bool:
+    names_per_optimizer = json.loads(str(state.counters[NAMES_KEY]))
+    if all(None not in names for names in names_per_optimizer):
+        return False
+    shapes = [placed.shape for key, placed in state.tensors.items() if key.startswith("param.")]
+    return _are_weights(shapes, parameters)
+
+
+def _object_lists_weights(state: State, parameters: Mapping[str, Tensor]) -> bool:
     content = str(state.counters.get(CONTENT, ""))
     # An object whose state mentions a parameter's name, without "MODULE/", is restored by name.
-    has_names = any(key.partition("/")[2] in content for key in parameters)
+    if not content or any(key.partition("/")[2] in content for key in parameters):
+        return False
     shapes = [placed.shape for placed in state.tensors.values()]
-    return bool(content) and not has_names and _are_weights(shapes, parameters)
+    return _are_weights(shapes, parameters)
 
 
 def _are_weights(shapes: Collection[object], parameters: Mapping[str, Tensor]) -> bool:
