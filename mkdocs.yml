@@ -72,6 +72,7 @@ nav:
       - Scientific data: benchmarks/scientific-data.md
       - Fault injection: benchmarks/fault-injection.md
       - Studies of papers: repository/studies/README.md
+      - Research policies for the batch size: repository/studies/batch-policies.md
   - Development:
       - Contributing: repository/CONTRIBUTING.md
       - Architecture: development/architecture.md

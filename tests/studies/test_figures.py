@@ -19,7 +19,7 @@ def test_a_figure_is_drawn_from_its_records_and_embedded(name, tmp_path):
     save_figure(name, tmp_path / "figure.svg")
     assert "<svg" in (tmp_path / "figure.svg").read_text()
     assert (ROOT / "docs" / "figures" / f"{name}.svg").exists()
-    pages = [*(ROOT / "docs").rglob("*.md"), ROOT / "studies/README.md"]
+    pages = [*(ROOT / "docs").rglob("*.md"), *sorted(ROOT.glob("studies/*.md"))]
     embedded = rf"!\[[^\]]+\]\([./]*(docs/)?figures/{name}\.svg\)"
     assert any(re.search(embedded, page.read_text()) for page in pages)
 
