@@ -19,6 +19,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hpctrain import __version__
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.data.dataset_registry import DownloadableFile
 from hpctrain.data.file_io import COMPRESSED, DecompressingReader, compressed_name_variants
 from hpctrain.errors import DataError, UsageError, WriteError
@@ -108,21 +109,21 @@ def download(
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
         _remove_abandoned_downloads(target)
-        with open(partial, "xb") as out, closing(_stream_and_verify_url(file, url)) as blocks:
+        with (
+            replace_atomically(target, partial),
+            open(partial, "xb") as out,
+            closing(_stream_and_verify_url(file, url)) as blocks,
+        ):
             for block in blocks:
                 out.write(block)
                 advance(len(block))
             out.flush()
             os.fsync(out.fileno())
-        os.replace(partial, target)
     except OSError as error:
         raise WriteError(
             f"{target}: cannot be written: {error.strerror}. Name another data folder with "
             "--root, such as --root . for the working directory"
         ) from None
-    finally:
-        with suppress(OSError):
-            partial.unlink()
     return target
 
 

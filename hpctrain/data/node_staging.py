@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.data.config import OnDisk
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.file_patterns import base_folder, list_matches
@@ -211,14 +212,11 @@ def _is_abandoned_partial_copy(partial: Path) -> bool:
 
 def _copy_atomically(source: Path, target: Path) -> None:
     """Copy a file through a temporary name and a rename, as another job may read the folder."""
-    descriptor, partial = tempfile.mkstemp(dir=target.parent, prefix=_TMP_PREFIX)
-    try:
+    descriptor, name = tempfile.mkstemp(dir=target.parent, prefix=_TMP_PREFIX)
+    # The file stays open, and so locked, until it has been renamed or removed.
+    with open(descriptor, "wb"), replace_atomically(target, Path(name)) as partial:
         with suppress(OSError):  # The file system may not support locks.
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         shutil.copy2(source, partial)
-        if not _is_copy_up_to_date(source, Path(partial)):
+        if not _is_copy_up_to_date(source, partial):
             raise DataError(f"data.stage: {source} changed while it was copied; start again")
-        os.replace(partial, target)
-    finally:
-        Path(partial).unlink(missing_ok=True)
-        os.close(descriptor)

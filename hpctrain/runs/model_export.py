@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.errors import DataError, warn_user
 from hpctrain.runs.checkpoint.atomic_io import fsync_folder, get_errno
 from hpctrain.state import EXTRA, PER_RANK
@@ -98,13 +98,10 @@ def write_model_safetensors(tensors: Mapping[str, Tensor], out: Path) -> None:
     metadata = {"format": "pt"}
     if isinstance(tensors, SavedModel):
         metadata |= tensors.encode_metadata()
-    temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
         storable = {n: view_complex128_as_real(t) for n, t in tensors.items()}
-        write_safetensors(temporary, storable, metadata)
-        os.replace(temporary, out)
+        with replace_atomically(out) as temporary:
+            write_safetensors(temporary, storable, metadata)
     except SafetensorError as error:  # a dtype that the format lacks
         raise OSError(get_errno(error), str(error)) from error
-    finally:
-        temporary.unlink(missing_ok=True)
     fsync_folder(out.parent)

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch import load as torch_load  # bound now, before verify redirects the script's files
 from torch import save as torch_save
 
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.state import State
 
 _PATHS = sysconfig.get_paths()
@@ -180,8 +181,8 @@ Traces = Sequence[TrainingTrace]
 
 def save_atomic(obj: Any, path: Path) -> None:
     """Pickle an object to a file atomically, through a temporary file."""
-    torch_save(obj, path.with_suffix(".part"))
-    path.with_suffix(".part").rename(path)
+    with replace_atomically(path, path.with_suffix(".part")) as temporary:
+        torch_save(obj, temporary)
 
 
 def load_pickled(path: Path, **options: Any) -> Any:

@@ -23,6 +23,7 @@ from hpctrain.analysis.predict.trained_model import (
     check_configured_run,
     load_trained_model,
 )
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.config.loader import load_config
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
 from hpctrain.errors import DataError, UsageError
@@ -115,19 +116,16 @@ def write_predictions(
             on_progress(count)
 
     write = _write_csv if out.suffix.lower() == ".csv" else _write_npy
-    temporary = out.with_name(f"{out.name}.tmp-{os.getpid()}")
     try:
-        if out.suffix.lower() == ".nc":
-            temporary.touch()  # netCDF4 would report a missing folder as a denied permission
-            _write_nc(temporary, predict_all())
-        else:
-            with open(temporary, "wb") as file:
-                write(file, model, _in_input_layout(predict_all()))
-        os.replace(temporary, out)
+        with replace_atomically(out) as temporary:
+            if out.suffix.lower() == ".nc":
+                temporary.touch()  # netCDF4 would report a missing folder as a denied permission
+                _write_nc(temporary, predict_all())
+            else:
+                with open(temporary, "wb") as file:
+                    write(file, model, _in_input_layout(predict_all()))
     except OSError as error:
         raise make_write_error(out, error) from None
-    finally:
-        temporary.unlink(missing_ok=True)
     return count
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.errors import (
     DataError,
     TransientIOError,
@@ -41,16 +42,10 @@ def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
     Raises:
         OSError: The disk is full, or the folder is missing or unwritable. The old content stays.
     """
-    temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
-    try:
-        with open(_create_new_file(temp, mode), "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temp, path)
-    except OSError:
-        temp.unlink(missing_ok=True)
-        raise
+    with replace_atomically(path) as temp, open(_create_new_file(temp, mode), "wb") as file:
+        file.write(data)
+        file.flush()
+        os.fsync(file.fileno())
     fsync_folder(path.parent)
 
 
@@ -65,8 +60,7 @@ def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> 
     Raises:
         OSError: The disk is full, or the folder is missing or unwritable.
     """
-    temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
-    try:
+    with replace_atomically(path) as temp:
         with open(path, "rb") as old, open(_create_new_file(temp), "wb") as new:
             left_bytes = size_bytes
             while block := old.read(min(left_bytes, _BLOCK_BYTES)):
@@ -75,10 +69,6 @@ def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> 
             new.flush()
             os.fsync(new.fileno())
         before()
-        os.replace(temp, path)
-    except BaseException:
-        temp.unlink(missing_ok=True)
-        raise
     fsync_folder(path.parent)
 
 
@@ -113,15 +103,10 @@ def reopen_if_replaced(
         before()
         log.warning("%s was replaced by another file, to which the run now appends", path)
     except FileNotFoundError:
-        temp = path.with_name(f"{path.name}.tmp-{os.getpid()}")
-        try:
+        with replace_atomically(path) as temp:
             source = f"/proc/self/fd/{descriptor}"
             with open(source, "rb") as old, open(_create_new_file(temp), "wb") as new:
                 shutil.copyfileobj(old, new)
-            os.replace(temp, path)
-        except OSError:
-            temp.unlink(missing_ok=True)
-            raise
         log.warning("%s was removed while the run writes it; it has been restored in full", path)
     reopened = os.open(path, os.O_WRONLY | os.O_APPEND)
     os.close(descriptor)
