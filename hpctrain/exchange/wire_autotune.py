@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
+from itertools import compress
 from statistics import median_low
 
 import numpy as np
@@ -61,8 +62,10 @@ class WireDtypeTuner:
         """Bits per element for the steps between trials."""
         self.is_timing = False
         """True if the end of the current step begins or ends an interval that a trial times."""
-        self._schedule = self._generate_bits_per_step(_SETTLING_STEPS)
-        self._step_start: float | None = None
+        self._trial: _Trial | None = None
+        """The trial in progress, or None while the tuner waits for the next one."""
+        self._steps_to_wait = _SETTLING_STEPS
+        self._step_start_s = 0.0
 
     def restore_chosen_bits(self, bits: int) -> None:
         """Continue with the gradient bit width that was saved in a checkpoint. Local.
@@ -72,74 +75,78 @@ class WireDtypeTuner:
         known = bits in self._formats
         if known:
             self.chosen_bits = bits
-        self._schedule = self._generate_bits_per_step(_MIN_TRIAL_GAP if known else _SETTLING_STEPS)
-        self._step_start = None
+        self._trial = None
+        self._steps_to_wait = _MIN_TRIAL_GAP if known else _SETTLING_STEPS
 
     def next_bit_width(self) -> int:
         """Return the bits per gradient element for the next step, and time the step just ended.
 
         Collective at the end of each round of a trial, otherwise local.
         """
-        before = self._step_start
-        self._step_start = self._clock()
-        if before is None:
-            return next(self._schedule)
-        return self._schedule.send(self._step_start - before)
+        before_s = self._step_start_s
+        self._step_start_s = self._clock()
+        if self._trial:
+            self._trial.add_step(self._step_start_s - before_s)
+        elif self._steps_to_wait == 0:
+            self._trial = _Trial(self._formats, self._comm)
+        if self._trial:
+            if self._trial.pending:
+                return self._trial.pending[0]
+            self.chosen_bits, self._steps_to_wait = self._trial.conclude()
+            self._trial = None
+        self._steps_to_wait -= 1
+        # The end of the last waiting step starts the trial's clock.
+        self.is_timing = self._steps_to_wait == 0
+        return self.chosen_bits
 
-    def _generate_bits_per_step(self, wait: int) -> Generator[int, float, None]:
-        """Yield the gradient bit width for each step, and receive that step's duration.
 
-        It alternates between the best width so far and timing trials of all candidates. The first
-        trial begins after `wait` steps.
-        """
-        while True:
-            for remaining in reversed(range(wait)):
-                # The end of the last waiting step starts the trial's clock.
-                self.is_timing = remaining == 0
-                yield self.chosen_bits
-            seconds, steps = yield from self._time_bit_widths()
-            fastest_s = min(seconds.values())
-            limit_s = _MAX_SLOWDOWN * fastest_s
-            # The formats descend, so this takes the most bits that are fast enough.
-            self.chosen_bits = next(bits for bits in seconds if seconds[bits] <= limit_s)
-            lost_s = sum(steps[bits] * (seconds[bits] - fastest_s) for bits in seconds)
-            wait = max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
+class _Trial:
+    """Times rounds of one step in each format, and drops the slow formats."""
 
-    def _time_bit_widths(self) -> Generator[int, float, tuple[dict[int, float], dict[int, int]]]:
-        """Time training steps with each candidate gradient bit width, yielding the width to use.
+    def __init__(self, formats: Sequence[int], comm: Communicator) -> None:
+        self.pending = list(formats)
+        """The formats that this round has yet to time. The trial is over if there are none."""
+        self._comm = comm
+        self._active = list(formats)
+        self._timings_s: dict[int, list[float]] = {bits: [] for bits in formats}
+        self._medians_s = dict.fromkeys(formats, 0.0)
+        self._n_rounds = 0
+        self._is_distorted = False
 
-        Returns the median step time of each width, and the number of steps that it was timed for.
-        """
-        active = self._formats
-        seconds = dict.fromkeys(self._formats, 0.0)
-        timings: dict[int, list[float]] = {bits: [] for bits in active}
-        for earlier_rounds in range(_MAX_ROUNDS):
-            medians = yield from self._time_round({bits: timings[bits] for bits in active})
-            seconds.update(zip(active, medians.tolist(), strict=True))
-            fastest_s = medians.min()
-            # A format is dropped once its steps after the first have lost a whole step's time.
-            lost_s = {bits: earlier_rounds * (seconds[bits] - fastest_s) for bits in active}
-            active = tuple(bits for bits in active if lost_s[bits] < fastest_s)
-            if len(active) == 1:
-                break
-        return seconds, {bits: len(timings[bits]) for bits in timings}
+    def add_step(self, step_s: float) -> None:
+        """Record the time of the first pending format. Collective at the end of a round."""
+        bits = self.pending.pop(0)
+        self._timings_s[bits].append(step_s)
+        self._is_distorted |= profile_marks.distorts_times
+        if not self.pending:
+            self.pending = self._end_round()
 
-    def _time_round(self, timings: dict[int, list[float]]) -> Generator[int, float, np.ndarray]:
-        """Add one step's time for each bit width, and return the slowest rank's medians.
+    def conclude(self) -> tuple[int, int]:
+        """Return the chosen format and the number of steps until the next trial. Local."""
+        seconds = self._medians_s
+        fastest_s = min(seconds.values())
+        # The formats descend, so this takes the most bits that are fast enough.
+        chosen = next(bits for bits in seconds if seconds[bits] <= _MAX_SLOWDOWN * fastest_s)
+        lost_s = sum(len(self._timings_s[bits]) * (seconds[bits] - fastest_s) for bits in seconds)
+        return chosen, max(_MIN_TRIAL_GAP, math.ceil(lost_s / fastest_s / _TRIAL_TIME_SHARE))
 
-        A round that a profiler has distorted on any rank is repeated. Collective.
-        """
-        while True:
-            is_distorted = False
-            for bits, seconds in timings.items():
-                step_s = yield bits
-                seconds.append(step_s)
-                is_distorted |= profile_marks.distorts_times
-            medians = np.array([median_low(seconds) for seconds in timings.values()])
-            if is_distorted:
-                medians[:] = math.inf
-            self._comm.allreduce(medians, "max")
-            if np.isfinite(medians).all():
-                return medians
-            for seconds in timings.values():
-                seconds.pop()
+    def _end_round(self) -> list[int]:
+        """Agree on the slowest rank's medians, and return the next round's formats. Collective."""
+        medians = np.array([median_low(self._timings_s[bits]) for bits in self._active])
+        if self._is_distorted:
+            medians[:] = math.inf
+        self._is_distorted = False
+        self._comm.allreduce(medians, "max")
+        if not np.isfinite(medians).all():
+            # A round that a profiler has distorted on any rank is repeated.
+            for bits in self._active:
+                self._timings_s[bits].pop()
+            return list(self._active)
+        self._medians_s.update(zip(self._active, medians.tolist(), strict=True))
+        fastest_s = medians.min()
+        # A format is dropped once its steps after the first have lost a whole step's time.
+        lost_s = self._n_rounds * (medians - fastest_s)
+        self._active = list(compress(self._active, lost_s < fastest_s))
+        self._n_rounds += 1
+        is_over = len(self._active) == 1 or self._n_rounds == _MAX_ROUNDS
+        return [] if is_over else list(self._active)

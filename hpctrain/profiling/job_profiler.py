@@ -16,10 +16,12 @@ import shutil
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from hpctrain.atomic_file import replace_atomically
 from hpctrain.profiling.recording import Recording
 from hpctrain.profiling.request import REQUEST_FILE, ProfileRequest, read_request
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
@@ -49,6 +51,28 @@ _TRACE_NAME = "trace.json"
 _COPY_BUFFER_BYTES = 1 << 20
 
 
+@dataclass
+class _Waiting:
+    """A request names this rank, which starts to record when a step begins."""
+
+    request: ProfileRequest
+
+
+@dataclass
+class _Active:
+    """This rank records its steps."""
+
+    request: ProfileRequest
+    recording: Recording
+
+
+@dataclass
+class _Settling:
+    """This rank writes its answer, and then waits until its step times are normal again."""
+
+    steps_left: int
+
+
 class JobProfiler:
     """Records this rank's next steps when a request names it. All methods are local.
 
@@ -71,11 +95,9 @@ class JobProfiler:
         """
         self._agreed_code = 0
         """The code of the request that the latest all-reduce has carried; 0 if there is none."""
-        self._request: ProfileRequest | None = None
-        """The request that this rank has yet to answer."""
-        self._recording: Recording | None = None
+        self._state: _Waiting | _Active | _Settling | None = None
+        """A request passes through these states in order. The state is None between requests."""
         self._writer: threading.Thread | None = None
-        self._steps_to_settle = 0
         self._n_batches = 0
         self._n_steps = 0
         self._has_ever_updated = False
@@ -125,9 +147,7 @@ class JobProfiler:
     @property
     def code_for_allreduce(self) -> int:
         """The code of the request that this rank announces or works on; 0 if there is none."""
-        if self._request or self._steps_to_settle:
-            return self._agreed_code
-        return self._found_code
+        return self._agreed_code if self._state else self._found_code
 
     def receive(self, code: float) -> None:
         """Act on the maximum of all ranks' `code_for_allreduce`."""
@@ -139,7 +159,7 @@ class JobProfiler:
             return
         request = ProfileRequest.decode(int(code))
         if self._rank in request.ranks:
-            self._request = request
+            self._state = _Waiting(request)
         self._found_code = 0
 
     def note_update(self) -> None:
@@ -151,13 +171,14 @@ class JobProfiler:
         """Begin a step before a batch is fetched, unless gradients are being accumulated."""
         begins_step = self._is_between_steps
         self._is_between_steps = False
-        if self._request is None or not begins_step or self._n_steps < _STARTUP_STEPS:
+        if self._state is None or not begins_step or self._n_steps < _STARTUP_STEPS:
             return
         try:
-            if self._recording is None:
-                self._recording = Recording(self.finish)
+            if isinstance(self._state, _Waiting):
+                self._state = _Active(self._state.request, Recording(self.finish))
                 self.after_pause()
-            self._recording.begin_step()
+            if isinstance(self._state, _Active):
+                self._state.recording.begin_step()
         except Exception as error:
             self.finish(str(error))
 
@@ -170,42 +191,47 @@ class JobProfiler:
         self._has_updated = False
         self._is_between_steps = True
         self._n_steps += 1
-        if self._recording and self._request:
-            self._recording.end_step()
-            if self._recording.n_steps > self._request.steps:  # the first one is a warm-up
+        state = self._state
+        if state is None:
+            return
+        if isinstance(state, _Active):
+            state.recording.end_step()
+            if state.recording.n_steps > state.request.steps:  # the first one is a warm-up
                 self.finish("")  # no reason, since the recording is complete
                 self.after_pause()
-        elif self._steps_to_settle and not (self._writer and self._writer.is_alive()):
-            self._steps_to_settle -= 1
+        elif isinstance(state, _Settling) and not (self._writer and self._writer.is_alive()):
+            state.steps_left -= 1
+            if state.steps_left == 0:
+                self._state = None
 
     def finish(self, reason: str) -> None:
         """Answer the open request, if any, with the steps recorded so far.
 
         `reason` says why the recording ends early, and is "" if it is complete.
         """
-        request = self._request
-        recording = self._recording
-        if request is None:
+        state = self._state
+        if not isinstance(state, _Waiting | _Active):
             return
-        self._request = None
-        self._recording = None
-        self._steps_to_settle = _SETTLING_STEPS
+        self._state = _Settling(_SETTLING_STEPS)
+        request = state.request
         answer = partial(self._write_error, request, self._rank, f"no step was recorded: {reason}")
         try:
-            if recording:
-                recording.stop(reason)
-            if recording and recording.n_steps:
-                answer = partial(self._store_trace, request, _export_locally(recording))
+            if isinstance(state, _Active):
+                state.recording.stop(reason)
+                if state.recording.n_steps:
+                    answer = partial(self._store_trace, request, _export_locally(state.recording))
         except Exception as error:
             answer = partial(self._write_error, request, self._rank, str(error))
         self._write_in_background(answer)
 
     def close(self) -> None:
         """Discard a recording that is still active, and wait briefly for the writer thread."""
-        if self._recording and self._recording.is_own_thread:
-            with suppress(Exception):  # an error here must not hide the job's own failure
-                self._recording.abandon()
-        self._recording = None
+        state = self._state
+        if isinstance(state, _Active):
+            if state.recording.is_own_thread:
+                with suppress(Exception):  # an error here must not hide the job's own failure
+                    state.recording.abandon()
+            self._state = _Waiting(state.request)
         self.finish("the job ended")
         profile_marks.distorts_times = False
         self.after_pause = lambda: None  # a reference cycle would keep the model in memory
@@ -224,16 +250,16 @@ class JobProfiler:
     def _store_trace(self, request: ProfileRequest, local: TemporaryDirectory[str]) -> None:
         """Compress the trace into the run folder, where it appears whole or not at all."""
         file = request.trace_file(self._run, self._rank)
-        partial_file = file.with_suffix(".tmp")
         try:
-            with local, Path(local.name, _TRACE_NAME).open("rb") as source:
+            with (
+                replace_atomically(file, file.with_suffix(".tmp")) as temporary,
+                local,
+                Path(local.name, _TRACE_NAME).open("rb") as source,
+            ):
                 file.parent.mkdir(parents=True, exist_ok=True)
-                with gzip.open(partial_file, "xb", compresslevel=1) as target:
+                with gzip.open(temporary, "xb", compresslevel=1) as target:
                     shutil.copyfileobj(source, target, _COPY_BUFFER_BYTES)
-            partial_file.replace(file)
         except OSError as error:
-            with suppress(OSError):
-                partial_file.unlink()
             self._write_error(request, self._rank, f"cannot write {file}: {format_os_error(error)}")
 
     def _write_error(self, request: ProfileRequest, rank: int, text: str) -> None:
