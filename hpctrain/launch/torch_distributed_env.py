@@ -12,7 +12,6 @@ import hashlib
 import json
 import logging
 import os
-import secrets
 import socket
 import time
 from collections.abc import Sequence
@@ -36,6 +35,7 @@ from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
 from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
 from hpctrain.transport.open_files import estimate_open_files, raise_open_file_limit
 from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
+from hpctrain.transport.tcp_handshake import accept_peer, make_token, send_greeting
 
 log = logging.getLogger(__name__)
 
@@ -159,7 +159,7 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
     Returns each peer's description and socket, by rank number.
     """
     peers: _Peers = {}
-    token = secrets.token_hex(16)
+    token = make_token()
     start_s = time.monotonic()
     warned = False
     with socket.create_server(("", 0), backlog=size) as server:
@@ -178,8 +178,9 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
                     log.warning("still waiting for %s", awaited)
                     warned = True
                 with suppress(TimeoutError):
-                    peer, _ = server.accept()
-                    if rank := _read_handshake(peer, token):
+                    if accepted := accept_peer(server, token, _HANDSHAKE_TIMEOUT_S):
+                        peer, identity = accepted
+                        rank = RankInfo(**identity)
                         if rank.number in peers:
                             raise BackendError(
                                 f"--ddp: two processes say that they are rank {rank.number}. To "
@@ -190,19 +191,6 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
         finally:
             file.unlink(missing_ok=True)
     return peers
-
-
-def _read_handshake(peer: socket.socket, token: str) -> RankInfo | None:
-    """Read the rank number, host and GPUs that another rank sends after connecting to rank 0.
-
-    Returns None if the message is invalid or has the wrong secret token.
-    """
-    peer.settimeout(_HANDSHAKE_TIMEOUT_S)
-    try:
-        message = json.loads(peer.makefile().readline())
-        return RankInfo(**message["rank"]) if message["token"] == token else None
-    except (OSError, ValueError, KeyError, TypeError):
-        return None
 
 
 def _count_restarts() -> int:
@@ -222,7 +210,7 @@ def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     """On rank 0, send each other rank its torchrun environment variables; return rank 0's."""
     envs = compute_torchrun_env_vars([local, *(peers[number][0] for number in sorted(peers))])
     port = _reserve_master_port()
-    run_id = RUN_ID_PREFIX + secrets.token_hex(4)
+    run_id = RUN_ID_PREFIX + make_token()  # `connect_ranks` uses it as its token
     common = {"MASTER_PORT": str(port), RUN_ID: run_id, **_TORCHRUN_DEFAULTS}
     common["TORCHELASTIC_RESTART_COUNT"] = str(_count_restarts())
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
@@ -306,7 +294,7 @@ def _receive_env_from_rank_0(peer: socket.socket, token: str, local: RankInfo) -
     """
     with peer, suppress(OSError, ValueError):
         peer.settimeout(_STARTUP_TIMEOUT_S + _UNREACHABLE_TIMEOUT_S)
-        peer.sendall(json.dumps({"token": token, "rank": asdict(local)}).encode() + b"\n")
+        send_greeting(peer, token, asdict(local))
         return dict(json.loads(peer.makefile().readline()))
     raise RendezvousTimeoutError("--ddp: rank 0 ended before all ranks had started; see its output")
 

@@ -10,8 +10,10 @@ from multiprocessing.connection import Connection
 
 from hpctrain.errors import RendezvousTimeoutError
 from hpctrain.transport.launcher_env import RUN_ID
+from hpctrain.transport.tcp_handshake import accept_peer, send_greeting
 
 _TIMEOUT_S = 120.0
+_HANDSHAKE_TIMEOUT_S = 10.0
 
 
 def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
@@ -21,7 +23,7 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
     """
     port = int(env["MASTER_PORT"])
     size = int(env["WORLD_SIZE"])
-    token = env[RUN_ID].encode()
+    token = env[RUN_ID]
     deadline_s = time.monotonic() + _TIMEOUT_S
     if env["RANK"] == "0":
         peers: list[socket.socket] = []
@@ -29,10 +31,8 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
             server.settimeout(1)
             while len(peers) < size - 1 and time.monotonic() < deadline_s:
                 with suppress(TimeoutError, ConnectionError):
-                    peer, _ = server.accept()
-                    peer.settimeout(10)
-                    if peer.recv(len(token)) == token:
-                        peer.setblocking(True)
+                    if accepted := accept_peer(server, token, _HANDSHAKE_TIMEOUT_S):
+                        peer, _ = accepted
                         peers.append(peer)
         if len(peers) == size - 1:
             return [Connection(peer.detach()) for peer in peers]
@@ -40,7 +40,7 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
     while time.monotonic() < deadline_s:
         with suppress(OSError):  # rank 0 does not listen yet
             peer = socket.create_connection((env["MASTER_ADDR"], port))
-            peer.sendall(token)
+            send_greeting(peer, token)
             return [Connection(peer.detach())]
         time.sleep(0.2)
     raise RendezvousTimeoutError("--checkpoints: a rank was lost before the program had started")

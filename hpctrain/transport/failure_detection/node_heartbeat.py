@@ -13,7 +13,6 @@ import contextlib
 import errno
 import math
 import os
-import secrets
 import selectors
 import socket
 import threading
@@ -23,6 +22,7 @@ from collections.abc import Callable, Sequence
 from hpctrain.errors import UsageError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.rendezvous_address import find_rank0_address
+from hpctrain.transport.tcp_handshake import accept_peer, make_token, send_greeting
 from hpctrain.units import parse_duration_s
 
 NODE_TIMEOUT_ENV = "HPCTRAIN_NODE_TIMEOUT"
@@ -37,8 +37,6 @@ _HANDSHAKE_TIMEOUT_S = 1.0
 _HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 """Errors for a host that does not respond; a connection reset comes from a live host."""
 _ACK = b"+"
-_RANK_CHARS = 9
-"""A node greets rank 0 with the token and its own rank, which is padded to this width."""
 
 
 def read_node_timeout_s() -> int:
@@ -89,13 +87,13 @@ class NodeFailureDetector:
         else:
             address, unreachable = find_rank0_address(comm)
         server = socket.create_server(("", 0), backlog=nodes) if comm.rank == 0 else None
-        endpoint = (server.getsockname()[1], secrets.token_hex(16)) if server else None
+        endpoint = (server.getsockname()[1], make_token()) if server else None
         port, token = comm.broadcast_json(endpoint)
         problem = "" if address else unreachable
         if comm.rank in leaders and address:
             try:
                 peer = socket.create_connection((address, port), timeout=_CONNECT_TIMEOUT_S)
-                peer.sendall(f"{token}{comm.rank:{_RANK_CHARS}}".encode())
+                send_greeting(peer, token, comm.rank)
                 self._enable_keepalive_and_track(peer, hosts[0])
             except OSError as error:
                 problem = f"{hosts[comm.rank]} cannot reach {address}:{port} ({error})"
@@ -127,20 +125,14 @@ class NodeFailureDetector:
         while len(self._peers) < count:
             server.settimeout(max(deadline_s - time.monotonic(), 0.001))
             try:
-                peer, _ = server.accept()
+                accepted = accept_peer(server, token, _HANDSHAKE_TIMEOUT_S)
             except OSError as error:
                 self.note = f"{count - len(self._peers)} nodes are not watched ({error})"
                 return
-            try:
-                peer.settimeout(_HANDSHAKE_TIMEOUT_S)
-                greeting = peer.recv(len(token) + _RANK_CHARS, socket.MSG_WAITALL).decode()
-                if not greeting.startswith(token):
-                    raise ValueError("wrong token")
-                peer.sendall(_ACK)
-            except (OSError, ValueError):
-                peer.close()
-            else:
-                rank = int(greeting.removeprefix(token))
+            if accepted:
+                peer, rank = accepted
+                with contextlib.suppress(OSError):  # the monitor drops a closed connection
+                    peer.sendall(_ACK)
                 self._enable_keepalive_and_track(peer, hosts[rank])
 
     def _enable_keepalive_and_track(self, peer: socket.socket, host: str) -> None:

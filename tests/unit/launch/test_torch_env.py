@@ -93,15 +93,15 @@ def test_stale_rendezvous_file_does_not_block(start, tmp_path):
 
 def test_a_rendezvous_timeout_names_the_missing_rank(start, monkeypatch, caplog):
     monkeypatch.setattr(torch_distributed_env, "WARN_AFTER_S", 0.0)
-    read_handshake = torch_distributed_env._read_handshake
+    accept_peer = torch_distributed_env.accept_peer
 
     def time_out_after_handshake(*arguments):
-        rank = read_handshake(*arguments)
+        rank = accept_peer(*arguments)
         if rank:
             monkeypatch.setattr(torch_distributed_env, "_STARTUP_TIMEOUT_S", 0.0)
         return rank
 
-    monkeypatch.setattr(torch_distributed_env, "_read_handshake", time_out_after_handshake)
+    monkeypatch.setattr(torch_distributed_env, "accept_peer", time_out_after_handshake)
     first, last = start(0), start(2)
     with pytest.raises(RendezvousTimeoutError, match="1 of 3 ranks to start, among them rank 1"):
         first.result(timeout=30)
