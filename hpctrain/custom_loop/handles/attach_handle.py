@@ -58,6 +58,7 @@ class GradSyncHandle(LoopHandle):
         self._coordinator = coordinator
         self._reducer = reducer
         self._optimizer = reducer.optimizer
+        self._last_equal_update = 0
         self._updates = 0
         self._known_params = WeakKeyDictionary({o: _params_by_id(o) for o in model.hooks.given})
         """The parameters that each optimizer had at its last step, by id."""
@@ -278,10 +279,11 @@ class GradSyncHandle(LoopHandle):
         if not equal_on_all_ranks(comm, checksum):
             raise UsageError(
                 f"the ranks' parameters differ after update {self._updates}, and did not after "
-                f"update {self._updates // 2}. Usual causes: one rank loaded a checkpoint after "
-                "hpctrain.attach, learning rates differ, or the loop changes parameters by random "
-                "numbers that are not the same on all ranks"
+                f"update {self._last_equal_update}. Usual causes: one rank loaded a checkpoint "
+                "after hpctrain.attach, learning rates differ, or the loop changes parameters by "
+                "random numbers that are not the same on all ranks"
             )
+        self._last_equal_update = self._updates
 
     def _register_new_parameters(self, step: OptimizerStep) -> None:
         """Start averaging parameters that were added to the model and to an optimizer.

@@ -312,6 +312,12 @@ def test_misuse_that_makes_ranks_diverge_is_rejected(program, message):
     assert caught.match(message)
 
 
+def test_a_periodic_comparison_of_the_weights_names_the_one_before_it(monkeypatch):
+    monkeypatch.setattr("hpctrain.custom_loop.handles.attach_handle._MAX_CHECK_INTERVAL", 1)
+    with pytest.raises(RankError, match="differ after update 4, and did not after update 3"):
+        with_ranks(2, misuse_weights_of_one_rank)
+
+
 @pytest.mark.parametrize(
     "exchange",
     [
