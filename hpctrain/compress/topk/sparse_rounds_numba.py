@@ -91,8 +91,8 @@ def add_change_and_select(  # type: ignore[no-untyped-def]
         raise ValueError("residual, center and params, or indices and values, differ in length")
     if chunk < 1 or not 0.0 < density <= 1.0 or len(unselected_sq_C) != (n + chunk - 1) // chunk:
         raise ValueError(
-            f"chunk = {chunk} and density = {density} do not fit: the chunk size must be positive, "
-            "the density in (0, 1], and unselected_sq_C must have one element per chunk"
+            "the chunk size must be positive, the density must be in (0, 1], and unselected_sq_C "
+            "must have one element per chunk"
         )
     found_L = np.empty(min(chunk, n) + 1, np.uint32)
     bits_L = np.empty(min(chunk, n), np.int32)
