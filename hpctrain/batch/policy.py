@@ -76,7 +76,7 @@ class PolicyInputs:
 
 
 Seen = PolicyInputs
-"""Alias of `PolicyInputs`, its name up to release 0.3.0."""
+"""An alias of `PolicyInputs`, which users' policies may import."""
 
 
 @dataclass(frozen=True)

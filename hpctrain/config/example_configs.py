@@ -31,7 +31,7 @@ STARTING_POINTS = {
 }
 """The purpose of each example that is listed by default, most important examples first."""
 UNLISTED_EXAMPLES = ("flagship", "full-leader", "full-qsparse", "gpt-flagship")
-"""Examples of earlier releases that `full` has superseded. No table describes them."""
+"""Examples that `full` has superseded. No table describes them."""
 
 
 @dataclass

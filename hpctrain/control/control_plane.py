@@ -289,7 +289,7 @@ class ControlPlane:
     def load_state(self, state: State) -> None:
         """Restore the loss, accuracy and sample sums that were not yet logged at a checkpoint.
 
-        They enter the next all-reduce. Checkpoints of earlier releases do not have them. Local.
+        They enter the next all-reduce, if the checkpoint has any. Local.
         """
         if _UNLOGGED_SUMS_KEY not in state.tensors or self.reduces_every_step:
             return

@@ -37,4 +37,4 @@ __all__ = [
     "Quantize",
     "Topk",
 ]
-__all__ += ["Quantise"]  # compat/ resolves this spelling of earlier releases
+__all__ += ["Quantise"]  # compat/ resolves this British spelling

@@ -73,11 +73,11 @@ def assemble_job_script(job: BatchJob, site: Site, snippets: SchedulerBashSnippe
 
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but never restarts.
-        TypeError: The snippets are those of a release before 0.5.0.
+        TypeError: The snippets have other fields than `SchedulerBashSnippets`.
     """
     if not isinstance(snippets, SchedulerBashSnippets):
         raise TypeError(
-            "snippets with the fields of a release before 0.5.0 do not fit today's job script. "
+            "snippets with these outdated fields do not fit today's job script. "
             "Give the fields of SchedulerBashSnippets, as hpctrain/launch/pbs_script.py does"
         )
     if job.survives_node_failure and job.after_stop == "exit":

@@ -37,7 +37,7 @@ class ModelKeys(Table):
         """
 
     def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the module for an existing run, which an earlier release may have begun."""
+        """Create the module for an existing run, without the checks that only new runs get."""
         return self.build(spec)
 
     @abstractmethod

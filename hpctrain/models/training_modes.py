@@ -64,7 +64,7 @@ def modes_state_dict(flat: FlatModel) -> dict[str, Counter]:
 def restore_modes(module: nn.Module, counters: Mapping[str, Counter]) -> None:
     """Restore the train/eval modes that `modes_state_dict` saved.
 
-    Checkpoints up to release 0.6.0 hold no modes, and leave the module unchanged.
+    A checkpoint without modes leaves the module unchanged.
     """
     if _EVAL_MODULES in counters:
         names = set(json.loads(str(counters[_EVAL_MODULES])))

@@ -51,7 +51,7 @@ def write_data_description(folder: Path, data: DataSets) -> None:
 
 
 def read_data_description(folder: Path) -> DataDescription | None:
-    """Read a run's data_spec.json; return None for a run from before release 0.4.0.
+    """Read a run's data_spec.json; return None if the run has none.
 
     Raises:
         DataError: The file is damaged, or has a newer format.

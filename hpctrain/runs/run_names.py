@@ -20,7 +20,7 @@ def make_run_name(stem: str, runs: Path = Path("runs")) -> str:
 
     A name that had to change much ends in a hash of the whole text, so that different texts make
     different folders. Both Unicode forms of an accent give the same name, except where `runs`
-    already has a folder that release 0.2.0 or earlier named after the decomposed form.
+    already has a folder that is named after the decomposed form.
     """
     name = _to_ascii_slug(unicodedata.normalize("NFC", stem))
     as_written = _to_ascii_slug(stem)

@@ -52,7 +52,7 @@ class SavedModel(dict[str, Tensor]):
 
     @classmethod
     def read(cls, file: Path) -> SavedModel:
-        """Read a model file. Those from before release 0.5.0 hold only tensors.
+        """Read a model file, which may hold only tensors.
 
         Raises:
             DataError: The file is missing or damaged.

@@ -131,7 +131,7 @@ class EarlyStopping:
         return counters
 
     def load_state_dict(self, counters: Mapping[str, Any]) -> None:
-        """Restore the counters of `state_dict`, which earlier releases may lack. Local."""
+        """Restore those counters of `state_dict` that the checkpoint has. Local."""
         self.metric = counters.get("keep_best", self.metric)
         if self.metric == self._configured_metric and "lowest_loss" in counters:
             self._lowest = counters["lowest_loss"], counters["lowest_score"]

@@ -75,10 +75,7 @@ class UnusedParameterTracker:
         return {"unreached": json.dumps(self.never_used_names)} if self._never_used else {}
 
     def load_never_used_state(self, counters: dict[str, Counter]) -> None:
-        """Restore from a checkpoint which parameters have never received a gradient.
-
-        Checkpoints of earlier releases list none. Local.
-        """
+        """Restore from a checkpoint which parameters have never received a gradient. Local."""
         names = json.loads(str(counters.get("unreached", "[]")))
         self._never_used = {index for index, name in enumerate(self._names) if name in names}
 

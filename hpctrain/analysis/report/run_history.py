@@ -242,7 +242,7 @@ def _cumulative_time_and_bytes(steps: Columns, totals: Sequence[Line]) -> Column
     weights = _steps_per_row(steps["step"])
     means = {name: steps[name] for name in SUMMED_FIELDS}
     if not np.isfinite(means["step_s"]).any():
-        # Custom loops of earlier releases logged no step time, so derive it from the timestamps.
+        # No row has a step time, so derive it from the timestamps.
         elapsed = np.diff(steps["time_s"], prepend=nan)
         is_same_attempt = np.diff(steps["attempt"], prepend=nan) == 0
         means["step_s"] = np.where(is_same_attempt, elapsed, nan) / np.maximum(weights, 1.0)

@@ -1,7 +1,7 @@
 """Checks the arguments with which a script chooses methods: `exchange`, `sync`, `batch` and others.
 
-`track` saves every other keyword argument in checkpoints. Release 0.2.0 also saved objects that
-were passed under these names, so a value that can be saved is still treated as such an object.
+`track` saves every other keyword argument in checkpoints. A script may use these names for its own
+objects too, so a value that can be saved is treated as such an object.
 """
 
 from __future__ import annotations

@@ -94,8 +94,7 @@ class CheckpointedModel:
         self.build_omitted_exchange: Callable[[], LoopExchange] | None = None
         """Builds the exchange that was omitted in favor of DDP's own all-reduce.
 
-        A run that began with the exchange, as all runs of release 0.3.0 did, must resume with it,
-        because DDP rounds its sums differently.
+        A run that began with the exchange must resume with it, because DDP rounds differently.
         """
         self._reducer: LoopExchange | None = None
         self._flat: FlatModel | None = None

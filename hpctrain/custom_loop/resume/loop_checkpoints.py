@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 MEASUREMENT = "measurement.0"
 """The checkpoint component of `diversity=` and `batch=`, which a resumed script may add or drop."""
 _RANDOM_MARKS = "random.marks"
-"""The component of `RandomReplay`, which checkpoints up to 0.7.0 lack."""
+"""The component of `RandomReplay`, which is optional in a checkpoint."""
 
 
 class LoopCheckpoints:

@@ -129,7 +129,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
     def _match_parameters(self, state: State, named: Mapping[str, Tensor]) -> list[list[int]]:
         """Return the position in the checkpoint of each parameter of each optimizer."""
         saved = json.loads(str(state.counters.get(NAMES_KEY, "[]")))
-        if len(saved) != len(self.optimizers):  # releases up to 0.4.0 saved no names
+        if len(saved) != len(self.optimizers):  # without saved names, the order must match
             return [list(range(len(_parameters_of(opt)))) for opt in self.optimizers]
         pairs = zip(saved, self.optimizers, strict=True)
         return [match_by_name(names, _parameters_of(opt), named) for names, opt in pairs]

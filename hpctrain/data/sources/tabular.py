@@ -54,7 +54,7 @@ _WITH_UNIT = re.compile(r"[-+]?([^\d.,+#-]{0,8})[-+]?\d[\d.,' \xa0]*(\D{0,8})")
 _LETTER = r"[^\W\d_]"
 _CODE = r"\w[\w./ -]*"
 _UNITS_ROW = "if the first row holds units or more names, delete it from the file"
-_OLD_CODES = ". This run reads codes such as 01 as numbers, as 0.4.0 did; train a new one"
+_OLD_CODES = ". This run reads codes such as 01 as numbers (codes_as_numbers); train a new one"
 _NA_WORDS = "NA, None and null count as empty unless data.options = { keep_default_na = false }"
 
 

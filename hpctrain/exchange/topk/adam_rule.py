@@ -87,7 +87,7 @@ class AdamRule:
         squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
             a rollback needs only the old one.
         tables: The positions of the lookup tables, which take effect with the next `set_squares`.
-        table_finder: None in a run that began before tables were treated differently.
+        table_finder: None if the run treats tables like other matrices.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
     """
 

@@ -93,7 +93,7 @@ class GroupRouting:
 def _check_leaders_apply(config: TopkSettings, context: ExchangeContext) -> None:
     """Raise `UsageError` with the reason if this exchange can have no slice leaders."""
     if not context.bucket_sizing.allows_topk_leaders:
-        raise UsageError("this run began before top-k had slice leaders (0.7.0)")
+        raise UsageError("this run began before top-k had slice leaders")
     if config.algorithm not in ("auto", "gather", "owner"):
         raise UsageError(f'algorithm = "{config.algorithm}" has no slice leaders')
     if not config.feedback:

@@ -155,7 +155,7 @@ class SupervisedAttempt:
         """Send all ranks the arguments with which to resume."""
         folder = self.folder
         record = read_record(folder.path)
-        if not record.attempt:  # hpctrain 0.6.0 kept only the status
+        if not record.attempt:  # without saves.json, only the status names the checkpoint
             record.resumed = folder.own_checkpoint or ""
         arguments = prepare_resume(self.options, folder, record, len(links), is_restart=is_restart)
         _broadcast(links, arguments)

@@ -125,7 +125,7 @@ class SaveRecord:
 
 
 def read_record(run: Path) -> SaveRecord:
-    """Read a run's record, which is empty for a new run and for one of hpctrain 0.6.0.
+    """Read a run's record, which is empty if the run has no saves.json.
 
     Raises:
         DataError, NewerFormatError: The file is damaged, or a newer hpctrain wrote it.

@@ -106,7 +106,7 @@ def _read_records(run: Path) -> tuple[list[_Record], list[JobNodeUsage]]:
     by_claim = {}
     for claim, (usage, times) in read_attempt_files(run).items():
         by_claim[claim] = _Record(claim, usage)
-        with suppress(ValueError):  # releases before 0.5.0 stored no times
+        with suppress(ValueError):  # the times may be missing or damaged
             by_claim[claim].times = adapter.validate_python(times)
     records = [record for record in by_claim.values() if record.times]
     undivided = [record.usage for record in by_claim.values() if not record.times]

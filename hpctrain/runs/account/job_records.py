@@ -43,7 +43,7 @@ class LaunchEnd:
     reason: str
     requeues: bool
     hit_time_limit: bool = False
-    """Releases before 0.6.0 did not record this field."""
+    """This field is optional in a stored record."""
 
 
 def record_submission_time(job_folder: Path, job_id: str) -> None:
