@@ -8,6 +8,7 @@ from typing import Protocol
 
 import torch
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.config_base import Train
 from hpctrain.state import Counter, Placed, State
 
@@ -58,10 +59,10 @@ class TrainingClock:
     total_samples: int
     """The run length that schedules use. Training ends there unless `total_steps` is set."""
     total_steps: int | None
-    legacy_total: int | None = None
-    """`total_samples` as release 0.1.0 computed it, as if no epoch ended in a short batch."""
-    legacy_schedule: bool = False
-    """True if the run began with release 0.1.0 and therefore keeps that release's schedule."""
+    full_batch_total: int | None = None
+    """`total_samples` as if no epoch ended in a short batch."""
+    assumes_full_batches: bool = False
+    """True if schedules use `full_batch_total`, as a resumed run may require."""
     step: int = 0
     samples: int = 0
     local_step: int = 0
@@ -90,8 +91,8 @@ class TrainingClock:
             steps_per_epoch = math.ceil(samples_per_epoch / batch_global)
             epochs, extra_steps = divmod(train.steps, steps_per_epoch)
             samples = epochs * samples_per_epoch + extra_steps * batch_global
-            legacy_total = train.steps * batch_global
-            return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
+            full_batch_total = train.steps * batch_global
+            return cls(samples_per_epoch, samples, train.steps, full_batch_total=full_batch_total)
         if train.samples is not None:
             return cls(samples_per_epoch, train.samples, total_steps=None)
         if train.budget is not None:
@@ -162,7 +163,7 @@ class TrainingClock:
         counters: dict[str, Counter] = {
             "step": self.step,
             "samples": self.samples,
-            "as_released": self.legacy_schedule,
+            "as_released": self.assumes_full_batches,
         }
         if not self.asynchronous:
             return State(counters=counters)
@@ -175,18 +176,15 @@ class TrainingClock:
         return State(tensors, counters | {"samples_before": self.samples_before})
 
     def load_state(self, state: State) -> None:
-        """Restore the step and sample counters from a checkpoint of any release."""
+        """Restore the step and sample counters from a checkpoint."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
-        # "as_released" is this flag's stored name. Checkpoints of release 0.1.0 lack it.
-        self.legacy_schedule = bool(state.counters.get("as_released", True))
-        if self.legacy_schedule and self.legacy_total is not None:
-            self.total_samples = self.legacy_total
+        self.assumes_full_batches = read_kept_settings(state.counters).assumes_full_batches
+        if self.assumes_full_batches and self.full_batch_total is not None:
+            self.total_samples = self.full_batch_total
         self.local_step = self.step
         self.local_samples = 0
         self.samples_before = self.samples
-        if "own" in state.tensors:  # release 0.1.0 did not store the ranks' sample counts
-            self.local_step = int(state.tensors["own"].tensor[0])
         if "own_steps" in state.tensors:
             self.local_step = int(state.tensors["own_steps"].tensor)
             self.local_samples = int(state.tensors["own_samples"].tensor)

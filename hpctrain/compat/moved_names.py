@@ -42,6 +42,7 @@ MOVED = {
     "compress.topk_select": "compress.topk.select",
     "compress.topk_select_gpu": "compress.topk.select_gpu",
     "compress.topk_select_numba": "compress.topk.select_numba",
+    "config.replaced_example": "compat.replaced_example",
     "custom_loop.all_gather": "custom_loop.grad_sync.all_gather",
     "custom_loop.base_loop_handle": "custom_loop.handles.base_loop_handle",
     "custom_loop.checkpointed_model": "custom_loop.model.checkpointed_model",
@@ -161,6 +162,8 @@ MOVED = {
     "regularize.table": "regularize.config",
     "regularize.wasserstein": "regularize.config",
     "renamed_methods": "compat.renamed_methods",
+    "runs.account.earlier_releases": "compat.stored_times",
+    "runs.legacy_config": "compat.stored_config",
     "runs.record": "runs.metrics.metrics_file",
     "runs.schedulers.scheduler": "runs.schedulers.base",
     "runs.signals": "control.stop_request",
@@ -231,6 +234,7 @@ MOVED = {
     "exchange.quantize:QuantiseExchange": "exchange.quantize:QuantizeExchange",
     "exchange.topk.gradient_shards:N_PHASE_COMMS": "exchange.compression_groups:N_PHASE_COMMS",
     "exchange.topk.sparse_allgather:Gather": "exchange.topk.sparse_allgather:SparseAllgather",
+    "exchange.topk.sparse_allgather:Sparse": "exchange.topk.sparse_collective:SparseCollective",
     "exchange.topk.sparse_collectives_batched:GpuSparseCollective": (
         "exchange.topk.sparse_collectives_batched:BatchedSparseCollective"
     ),
@@ -273,6 +277,7 @@ MOVED = {
     "sync.fedaware:FedAware": "sync.config:FedAware",
     "sync.gossip:Gossip": "sync.config:Gossip",
     "sync.qsparse:Qsparse": "sync.config:Qsparse",
+    "sync.rule:Ground": "sync.rule:RuleContext",
     "trainer.startup_banner:find_changed_data_files": "trainer.run_start:find_changed_data_files",
     "trainer.startup_banner:log_run_start": "trainer.run_start:log_run_start",
     "trainer.startup_banner:open_progress_display": "trainer.run_start:open_progress_display",

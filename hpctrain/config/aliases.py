@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from hpctrain.compat.stored_config import RENAMED_KEYS
 from hpctrain.config_base import SECTION_ALIASES
 from hpctrain.errors import ConfigError
 
 _PRINTED = {name: alias for alias, name in SECTION_ALIASES.items()} | {"quantise": "quantize"}
-RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
-"""Maps a (section, key) of release 0.1.0 to its current key and to its renamed values."""
 
 
 def printed_spelling(dotted: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from hpctrain.compat.kept_settings import SAVED_BUCKET_MIB
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import format_toml_value
@@ -33,10 +34,8 @@ class ConfigChange:
         return f"{printed_spelling(self.key)} {self.before} -> {self.after}"
 
 
-_RELEASED_BUCKET_DEFAULT = ConfigChange("exchange.bucket_mib", "16.0", "unset")
-"""A difference that is ignored: releases up to 0.3.0 saved top-k's default bucket size, and their
-runs keep that size even if the key is now unset.
-"""
+_KEPT_BUCKET_SIZE = ConfigChange("exchange.bucket_mib", str(SAVED_BUCKET_MIB), "unset")
+"""This difference is ignored, because a run that saved this default keeps its buckets anyway."""
 
 
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
@@ -57,7 +56,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         is_kind_specific = kind_changed and not (key in old and key in new)
         if old.get(key) != new.get(key) and not ignored and not is_kind_specific:
             differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
-    return [change for change in differences if change != _RELEASED_BUCKET_DEFAULT]
+    return [change for change in differences if change != _KEPT_BUCKET_SIZE]
 
 
 def key_affects_training(key: str) -> bool:

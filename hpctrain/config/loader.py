@@ -18,6 +18,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from hpctrain.compat.stored_config import drop_legacy_config_defaults, find_example_with_replicas
 from hpctrain.config import error_messages, size_limits
 from hpctrain.config.aliases import add_aliases_to_schema, resolve_config_aliases, split_config_key
 from hpctrain.config.dict_conversion import to_toml_types
@@ -29,7 +30,6 @@ from hpctrain.config.toml_read import parse_override_value, parse_toml, read_con
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import ConfigError, check_format_version
 from hpctrain.runs.file_formats import FORMATS, parse_version_header
-from hpctrain.runs.legacy_config import drop_legacy_config_defaults
 from hpctrain.runs.run_names import make_run_name
 
 DEFAULT_CONFIG_FILE = "digits.toml"
@@ -118,12 +118,8 @@ def merge_config_layers(
     if overrides:
         changes = parse_cli_overrides(overrides)
         _, base_file = layers[0]
-        if _asks_full_for_replicas(base_file, changes):
+        if example := find_example_with_replicas(base_file, changes, _read_packaged_example):
             label += ", as the example full-leader because of exchange.scope"
-            example = _read_packaged_example("full-leader")
-            # The example `full` of release 0.7.0 lacks this key.
-            if "micro_batch" not in base_file["batch"]:
-                del example["batch"]["micro_batch"]
             layers[0] = (label, example)
         layers.append(("--set", changes))
     tree: ConfigTree = {}
@@ -133,25 +129,6 @@ def merge_config_layers(
     if "name" not in tree:
         tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
-
-
-def _asks_full_for_replicas(file: ConfigTree, changes: ConfigTree) -> bool:
-    """Return True if --set divides the unchanged example `full` into replicas without [[sync]].
-
-    The manuals of earlier releases show such commands. They rely on the Leader SGD rule that the
-    example had up to release 0.6.0.
-    """
-    exchange = changes.get("exchange")
-    scope = exchange.get("scope") if isinstance(exchange, dict) else None
-    # "group" is excluded because it was already the scope of the old example.
-    has_replicas = scope not in (None, "world", "group")
-    if not has_replicas or "sync" in changes:
-        return False
-    example = _read_packaged_example("full")
-    if file == example:
-        return True
-    del example["batch"]["micro_batch"]  # The example of release 0.7.0 lacks this key.
-    return file == example
 
 
 def _read_packaged_example(name: str) -> ConfigTree:
@@ -188,7 +165,7 @@ def validate_config(
         label: The configuration's name.
         origins: The layer that set each key.
         raw_overrides: The unparsed --set values, used for string keys as in name=4711.
-        is_saved: True for a run directory's saved settings; an older release may have allowed more.
+        is_saved: True for a run directory's saved settings, which skip some checks.
 
     Raises:
         ConfigError: One line per error, with file, section, key, allowed values and nearest name.

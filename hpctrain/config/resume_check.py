@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from unicodedata import is_normalized
 
+from hpctrain.compat.stored_config import complete_saved_data, list_verbatim_keys
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.diff import ConfigChange, diff_configs
 from hpctrain.config.loader import LoadedConfig, load_config, validate_config
@@ -56,7 +56,7 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
 def with_saved_defaults(run: Run, folder: Path) -> Run:
     """Adjust a configuration so that a run keeps the defaults with which it began.
 
-    Up to 0.7.0, top-k applied AdamW before the selection, unless `gives` was set.
+    Top-k's residuals with AdamW fit only the saved value of `gives`.
     """
     run = with_saved_class_labels(run, folder)
     if not (isinstance(run.exchange, Topk) and isinstance(run.optimiser, AdamW)):
@@ -74,13 +74,7 @@ def with_saved_defaults(run: Run, folder: Path) -> Run:
 
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
-    """Adjust a configuration so that a resumed run labels, reads and splits data as before.
-
-    hpctrain 0.1.0 took every folder of images for a class, and had no key that says so. Up to
-    0.2.0, a string with a decomposed accent was a separate category in tabular data, and was sorted
-    as written. Up to 0.4.0, a code such as 01 in a table was read as the number 1. Up to 0.7.0,
-    the EXIF orientation of photos was ignored.
-    """
+    """Adjust a configuration so that a resumed run labels, reads and splits data as before."""
     if not isinstance(run.data, ImageFolder | NamedColumns | ItemSource):
         return run
     try:
@@ -89,39 +83,33 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
         return run
     if not isinstance(saved, dict):
         return run
+    saved = complete_saved_data(saved)
     updates: dict[str, Any] = {}
     if isinstance(run.data, ItemSource):
         updates = _find_saved_reading(run.data, saved)
     elif run.data.kind == "images":
-        # If the saved configuration lacks one of these keys, the run began before the key existed,
-        # and keeps the old behavior.
-        if saved.get("every_folder", saved.get("kind") == "images"):
+        if saved["every_folder"]:
             updates["every_folder"] = True
-        if saved.get("kind") == "images" and not saved.get("exif_orientation"):
+        if not saved["exif_orientation"]:
             updates["exif_orientation"] = False
     else:
-        # Here too, a missing key means the old behavior.
-        if saved.get("codes_as_numbers", saved.get("kind") == "table"):
+        if saved["codes_as_numbers"]:
             updates["codes_as_numbers"] = True
-        for key in ("words", "classes"):
-            if not getattr(run.data, key) and _has_non_nfc_unicode(saved.get(key)):
+        for key in list_verbatim_keys(saved):
+            if not getattr(run.data, key):
                 updates[key] = saved[key]
     return run.model_copy(update={"data": run.data.model_copy(update=updates)}) if updates else run
 
 
 def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, Any]:
-    """Return the keys of a run's saved [data] section that a resume takes over.
-
-    Up to 0.7.0, hpctrain split every dataset in memory and decoded no array, and had no such keys.
-    Up to 0.8.0, it aligned no arrays.
-    """
-    kept = {"split_in_memory": saved.get("split_in_memory", True)}
+    """Return the keys of a run's saved [data] section that a resume takes over."""
+    kept = {"split_in_memory": saved["split_in_memory"]}
     fields = type(data).model_fields
     fixed = {}
     if isinstance(data, ArrayFiles) and saved.get("kind") == "arrays":
         fixed = {key: saved.get(key, fields[key].default) for key in _FORECAST_KEYS}
-        kept["align"] = saved.get("align", False)
-        kept["decode"] = saved.get("decode", False)
+        kept["align"] = saved["align"]
+        kept["decode"] = saved["decode"]
         if saved.get("standardize") == data.standardize:
             kept |= {key: saved[key] for key in _STATISTICS if saved.get(key)}
     # Use a saved value only where the requested value equals the default. An explicit default is
@@ -142,14 +130,6 @@ def describe_kept_forecast(requested: Run, resumed: Run) -> str:
         f"warning: this run keeps {' and '.join(kept)}, because its model was trained that way. "
         "Give another folder (--out) to train with the new settings"
     )
-
-
-def _has_non_nfc_unicode(value: object) -> bool:
-    if isinstance(value, dict):
-        value = list(value.values())
-    if isinstance(value, list):
-        return any(map(_has_non_nfc_unicode, value))
-    return isinstance(value, str) and not is_normalized("NFC", value)
 
 
 def is_run_complete(run: Path, requested: LoadedConfig) -> bool:

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.control.activity_timer import ActivityTimer, begin_attempt_times
 from hpctrain.control.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
@@ -136,7 +137,7 @@ class RunManager:
     def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
         """Use the checkpoint's ring all-reduce mode until this run closes. Local."""
         stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
-        saved_mode = str(stored.counters.get("ring", "never"))  # 0.7.0 had no ring with this MPI
+        saved_mode = read_kept_settings(stored.counters).ring_mode
         self._cleanup.callback(setattr, ring, "mode", ring.mode)  # restores the present mode
         if not ring.resume(saved_mode) and self._comm.rank == 0:
             warn_user(

@@ -22,6 +22,7 @@ from typing import Literal
 
 from torch import Tensor
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.state import Counter, State
 
 Method = Literal["dense", "quantized", "topk"]
@@ -50,20 +51,14 @@ class BucketSizing:
     """
 
     ranks: int | None
-    """The number of ranks in the largest replica; None selects the fixed sizes used up to 0.3.0."""
+    """The number of ranks in the largest replica; None selects the base sizes for any model."""
     on_gpu: bool
     version: int = 3
-    """Version 1, of release 0.4.0, cuts a small gradient into eighths for every method. Up to
-    version 2, of release 0.6.0, top-k ignores `topology.groups`.
-    """
-
-    @property
-    def allows_topk_leaders(self) -> bool:
-        """True if top-k may route its messages through the groups of nodes in `topology.groups`.
-
-        A run that was started before top-k supported such groups must resume without them.
-        """
-        return self.version > 2
+    """Version 1 cuts a small gradient into eighths for every method."""
+    allows_topk_leaders: bool = True
+    """True if top-k may route its messages through the groups of nodes in `topology.groups`."""
+    unset_bucket_mib: float | None = None
+    """A value of `bucket_mib` that the dense all-reduce of the exchange "auto" takes for unset."""
 
     @classmethod
     def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:
@@ -110,10 +105,14 @@ class BucketSizing:
 
     def resumed_from(self, state: State) -> BucketSizing:
         """Return the sizing of the run that saved this state of its exchange."""
-        ranks = state.counters.get(_RANKS_KEY)
-        on_gpu = state.counters.get(_GPU_KEY, self.on_gpu)
-        version = int(state.counters.get(_VERSION_KEY) or 1)
-        return BucketSizing(None if ranks is None else int(ranks), bool(on_gpu), version)
+        kept = read_kept_settings(state.counters)
+        return BucketSizing(
+            ranks=kept.bucket_ranks,
+            on_gpu=bool(state.counters.get(_GPU_KEY, self.on_gpu)),
+            version=kept.bucket_version,
+            allows_topk_leaders=kept.allows_topk_leaders,
+            unset_bucket_mib=kept.unset_bucket_mib,
+        )
 
 
 def without_bucket_sizing(state: State) -> State:

@@ -674,10 +674,7 @@ class Auto(TopkSettings):
         """
         if context.optimiser and self.uses_dense_allreduce(context.optimiser):
             dense = self._to_dense_config(context.optimiser.kind)
-            began_before_0_4 = context.bucket_sizing.ranks is None
-            if began_before_0_4 and self.bucket_mib == 16.0:
-                # Releases up to 0.3.0 saved top-k's default bucket size in the configuration, but
-                # used the default size of the dense all-reduce.
+            if self.bucket_mib and self.bucket_mib == context.bucket_sizing.unset_bucket_mib:
                 dense = dense.model_copy(update={"bucket_mib": None})
             return dense.build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange

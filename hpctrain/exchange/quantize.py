@@ -38,6 +38,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compress.quantizer import Quantizer
 from hpctrain.exchange.compressed_base import (
     HEADER,
@@ -153,8 +154,8 @@ class QuantizeExchange(CompressedExchange):
         return unreached
 
     def load_state(self, state: State) -> None:
-        """Restore the state. A run from before release 0.4.0 keeps rounding with seed 0. Local."""
-        self._seed = int(state.counters.get("seed") or 0)
+        """Restore the state, and the seed with which the run has rounded so far. Local."""
+        self._seed = read_kept_settings(state.counters).rounding_seed
         super().load_state(state)
 
     def state(self) -> State:

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.exchange.base import Exchange, has_residual
 from hpctrain.exchange.dense_allreduce import DenseExchange, has_gpu_residual
 from hpctrain.state import Placed, State
@@ -120,7 +121,7 @@ class ResidualClipping:
     def load_state(self, state: State) -> None:
         """Restore the gradient compressor's state and the typical clipping factor on a resume.
 
-        A run started by an earlier release resumes without the scaling, to stay bitwise identical.
+        A run that began without the scaling resumes without it, to stay bitwise identical.
 
         Raises:
             ConfigError: the state is of another exchange.
@@ -130,7 +131,7 @@ class ResidualClipping:
         self.exchange.load_state(State(tensors, state.counters))
         self._usual_factor = 1.0 if usual is None else float(usual.tensor)
         self._factor = None
-        if _state_has_residual(state) and not state.counters.get(_ENABLED_KEY):
+        if _state_has_residual(state) and not read_kept_settings(state.counters).scales_residual:
             self.enabled = False
 
 

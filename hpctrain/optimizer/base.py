@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compat.stored_state import read_update_counts
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.optimizer.param_shard import ParameterShard
@@ -226,7 +227,7 @@ class Optimizer(ABC):
         # AdamW's update counts (see its `state`) may be absent, so they are not compared.
         for name in ("counts", "missed"):
             live.pop(name, None)
-        counts = stored.pop("counts", None)
+        stored.pop("counts", None)
         missed = stored.pop("missed", None)
         if live.keys() != stored.keys():
             raise ConfigError(
@@ -236,10 +237,7 @@ class Optimizer(ABC):
             )
         for name, placed in live.items():
             placed.tensor.copy_(stored[name].tensor)
-        if counts is not None:
-            updates, samples = counts.tensor.tolist()
-        else:  # release 0.1.0 stored rank 0's counts as counters
-            updates, samples = (float(state.counters.get(n) or 0) for n in ("steps", "samples"))
+        updates, samples = read_update_counts(state)
         self._missed[:] = 0 if missed is None else missed.tensor.numpy()
         self._updates = round(updates)
         if not samples and self._half_life_batch:  # the state was saved without half_life_batch

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpctrain.compat import torch_compat
+from hpctrain.compat.stored_state import read_params_and_buffers
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.params.complex_tensors import view_complex128_as_real
 from hpctrain.params.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
@@ -150,7 +151,7 @@ def load_module_state(module: nn.Module, state: State) -> None:
     Raises:
         ConfigError: The names or shapes in the state are not this model's.
     """
-    stored = _saved_params_and_buffers(module, state)
+    stored = read_params_and_buffers(module, state)
     _create_missing_buffers(module, stored)
     contents = _StateDictContents(module)
     _check_tensor_names_match(module, contents.tensors, stored)
@@ -251,17 +252,6 @@ def _pack_extra_state(state: State, extra: dict[str, Any]) -> None:
     state.tensors |= {f"{EXTRA}.{index}": Placed(tensor) for index, tensor in enumerate(tensors)}
     if skipped:
         state.counters[UNSAVED_KEY] = str(skipped[0])
-
-
-def _saved_params_and_buffers(module: nn.Module, state: State) -> dict[str, Placed]:
-    """Return the parameters and buffers of a saved state, without DDP's "module." prefix.
-
-    Release 0.2.0 kept that prefix if DDP was inside `torch.compile`.
-    """
-    stored = {n: t for n, t in state.tensors.items() if n.startswith(("param.", "buffer."))}
-    if not hasattr(module, "module") and all(n.split(".")[1] == "module" for n in stored):
-        return {name.replace(".module.", ".", 1): placed for name, placed in stored.items()}
-    return stored
 
 
 def _create_missing_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> None:

@@ -13,7 +13,6 @@ DDP was told to ignore.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from itertools import compress
 from typing import TYPE_CHECKING
 
@@ -27,7 +26,6 @@ from hpctrain.params import vector_ops
 from hpctrain.params.complex_tensors import view_as_real_if_complex
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
-from hpctrain.state import State
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import empty_host_buffer
@@ -71,8 +69,8 @@ class FlatParameterPacker:
         self._shapes = {n: b.shape for n, b in floating.items() if bool(torch.isfinite(b).all())}
         """Shapes of the buffers that the payload includes, by name."""
         ignored = torch_compat.names_ignored_by_ddp(flat.module)
-        self._released_parts = [(s.numel(), n not in ignored) for n, s in self._shapes.items()]
-        """For each buffer that release 0.3.0 packed: its size, and whether it is still packed."""
+        self._buffer_parts = [(s.numel(), n not in ignored) for n, s in self._shapes.items()]
+        """The size of each finite buffer, and whether the payload includes it."""
         self._shapes = {n: shape for n, shape in self._shapes.items() if n not in ignored}
         self._reset_optimizer = reset_optimizer
         dtypes = {parameter.dtype.to_real() for parameter in flat.parameters}
@@ -87,18 +85,10 @@ class FlatParameterPacker:
         self.before_access: Callable[[], None] = lambda: None
         """Called before every access to the vector."""
 
-    def drop_ignored_buffers(self, state: State) -> State:
-        """Remove the buffers that DDP ignores from payloads that release 0.3.0 has saved. Local."""
+    def list_parts(self) -> list[tuple[int, bool]]:
+        """Return the size of each part that could be packed, and whether it is. Local."""
         momentum = sum(part.numel() for part in self._momentum)
-        # Each part of such a payload, as its size and whether to keep it.
-        parts = (self.n_params, True), *self._released_parts, (momentum, True)
-        sizes, kept = zip(*parts, strict=True)
-        tensors = dict(state.tensors)
-        for name, placed in state.tensors.items():
-            if not all(kept) and placed.shape == (sum(sizes),):
-                vector_N = torch.cat(list(compress(placed.tensor.split(sizes), kept)))
-                tensors[name] = replace(placed, tensor=vector_N)
-        return State(tensors, state.counters)
+        return [(self.n_params, True), *self._buffer_parts, (momentum, True)]
 
     def split_by_value(
         self, values: Sequence[float] | None, rest: float

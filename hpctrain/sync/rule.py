@@ -99,10 +99,6 @@ class RuleContext:
     """Returns the present settings of the optimizer's parameter groups, such as "betas". Local."""
 
 
-Ground = RuleContext
-"""Alias of `RuleContext`, the name that release 0.1.0 documented."""
-
-
 def check_param_dtype(config: RuleTable, dtype: torch.dtype) -> None:
     """Check that the configured synchronization method supports the parameters' dtype. Local.
 

@@ -15,7 +15,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compat.renamed_methods import alias_renamed_methods
+from hpctrain.compat.stored_state import drop_ignored_buffers
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
 from hpctrain.sync.config import RuleTable
@@ -243,8 +245,8 @@ class RuleChain:
         for named in self._rules:
             rule = named.rule
             saved = state.below(named.name)
-            if saved.counters and not saved.counters.get("sums_over_shards"):
-                rule.members.shards = rule.members.inside  # as FSDP runs of release 0.3.0 did
+            if saved.counters and not read_kept_settings(saved.counters).sums_over_shards:
+                rule.members.shards = rule.members.inside
 
             # Restore the metrics only if the replicas are unchanged, because values such as the
             # leader's index refer to the saved replicas.
@@ -254,7 +256,7 @@ class RuleChain:
                 rule.restore_round_metrics(metrics)
 
             stored = rule.members.adopt(saved)
-            stored = named.payload.drop_ignored_buffers(stored)
+            stored = drop_ignored_buffers(stored, named.payload.list_parts())
             try:
                 rule.load_state(stored)
             except (KeyError, RuntimeError) as error:  # no such tensor, or one of another shape

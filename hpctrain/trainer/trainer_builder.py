@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
+from hpctrain.compat.replaced_example import replaced_example_warning
 from hpctrain.config.loader import LoadedConfig, load_config
-from hpctrain.config.replaced_example import replaced_example_warning
 from hpctrain.config.resume_check import (
     describe_kept_forecast,
     find_run_config,

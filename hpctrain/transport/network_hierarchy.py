@@ -23,6 +23,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.errors import UsageError
 from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
 from hpctrain.transport.topology import Topology, labels_to_dense_ids
@@ -388,11 +389,12 @@ class RankGroupResolver:
     def resumed_from(self, counters: Mapping[str, object]) -> RankGroupResolver:
         """Return the resolver for a run that resumes with these counters: usually this one. Local.
 
-        Release 0.7.0 did not merge small switches, and its runs keep their unmerged groups. The
+        A run that began without the merging of small switches keeps its unmerged groups. The
         exception is a top-k run that has moved to other switches: only top-k's checkpoints reveal
         such a move, and only top-k saves memory by merging.
         """
-        if self.groups != "auto" or _MERGES_KEY in counters or not self._hierarchy.knows_switches:
+        merges = read_kept_settings(counters).merges_groups
+        if self.groups != "auto" or merges or not self._hierarchy.knows_switches:
             return self
         switches = self("switch")
         is_topk = _TOPK_ONLY_KEY in counters

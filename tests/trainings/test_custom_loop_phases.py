@@ -11,9 +11,11 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
+from hpctrain.compat.stored_state import upgrade_checkpoint
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Topk
+from hpctrain.state import State
 from hpctrain.transport.threads import RankError, run_threads
 
 
@@ -263,7 +265,8 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 
 def test_an_old_checkpoint_with_a_single_loop_position_resumes():
     loops = ResumableLoopCounters([])
-    loops.load_record({"position": 2})
+    parts = upgrade_checkpoint({"loop": State(counters={"position": 2})})
+    loops.load_record(parts["loop"].counters)
     assert (
         list(loops.resumable_range(0, 4)),
         list(loops.resumable_range(0, 3)),

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from hpctrain.cli.main import run_command_line
+from hpctrain.compat.replaced_example import replaced_example_warning
 from hpctrain.config.example_configs import EXAMPLES_DIR, render_example_config
 from hpctrain.config.loader import load_config
-from hpctrain.config.replaced_example import replaced_example_warning
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads

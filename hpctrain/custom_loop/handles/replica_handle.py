@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.custom_loop.core.watchdog import SYNC_ROUND_PHASE, SyncPoint
 from hpctrain.custom_loop.handles.base_loop_handle import LoopHandle
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
@@ -107,11 +108,8 @@ class ReplicaHandle(LoopHandle):
         )
 
     def load_state(self, state: State) -> None:
-        """Restore the result of `state`. Local.
-
-        A run that an earlier release has started keeps counting only the given optimizers.
-        """
-        self._counter.includes_others = bool(state.counters.get("all_optimizers"))
+        """Restore the result of `state`. Local."""
+        self._counter.includes_others = read_kept_settings(state.counters).counts_all_optimizers
         self._is_averaged = bool(state.counters.get("is_averaged"))
         if losses := state.tensors.get("losses"):
             new, n_new, latest, n_latest = losses.tensor.tolist()

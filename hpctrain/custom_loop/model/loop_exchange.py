@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
@@ -47,10 +48,7 @@ if TYPE_CHECKING:
 _LOSS_SCALE_KEY = "scaled"
 """The checkpoint key of the loss scale in which the residual is expressed."""
 _BFLOAT16_KEY = "bfloat16_model"
-"""The checkpoint key that marks a model as mostly bfloat16.
-
-Runs that began with release 0.7.0 or earlier lack it, and keep sending float32.
-"""
+"""The checkpoint key that marks a model as mostly bfloat16."""
 
 
 def choose_exchange_config(
@@ -204,14 +202,14 @@ class LoopExchange:
         before = self._bucket_sizing
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
-        groups_may_change = (
-            self._has_custom_groups and self._bucket_sizing.version != before.version
-        )
+        kept = read_kept_settings(saved.counters)
+        changes_routing = kept.allows_topk_leaders != before.allows_topk_leaders
+        groups_may_change = self._has_custom_groups and changes_routing
         scopes = self._scopes.resumed_from(saved.counters) if self._scopes else None
         regroups = groups_may_change or scopes is not self._scopes
         self._scopes = scopes
         built_config = self._effective_config
-        self._is_bfloat16_model = _BFLOAT16_KEY in saved.counters
+        self._is_bfloat16_model = kept.is_bfloat16_model
         changes_format = self._effective_config != built_config
         resizes = self._bucket_sizing.may_differ_from(before, self.flat.grads_P)
         if regroups or changes_format or resizes:
@@ -452,5 +450,5 @@ class LoopExchange:
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self.exchange.adam_rule is not None
-        self._finds_tables = bool(state.counters.get("finds_tables"))
+        self._finds_tables = read_kept_settings(state.counters).finds_tables
         self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

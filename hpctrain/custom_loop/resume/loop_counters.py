@@ -145,12 +145,9 @@ class ResumableLoopCounters:
         self.outer_loop = record.get("outer", 0)
         self.n_idle_epochs = record.get("idle", 0)
         self.last_epoch_was_idle = record.get("was_idle", False)
-        if "numbers" in record:
-            indices = [int(text) for text in record["numbers"].split()]
-            self.n_iterations = record["done"]
-        else:  # older checkpoints: a single loop, and no count of loader epochs per iteration
-            self.n_iterations = record["position"] or 0
-            indices = [self.n_iterations] if self.n_iterations else []
+        indices = [int(text) for text in record["numbers"].split()]
+        self.n_iterations = record["done"]
+        if record.get("infers_passes"):
             for loader in self._loaders:
                 loader.infer_passes_in_iteration(has_loops=bool(indices))
         self._indices = indices

@@ -8,14 +8,14 @@ from typing import TypedDict
 class LoopRecord(TypedDict, total=False):
     """A script's loop positions and initial settings. The field names are keys in checkpoints.
 
-    Loops over `epochs` or `steps` are numbered in the order in which they start. An earlier release
-    may have left out any field.
+    Loops over `epochs` or `steps` are numbered in the order in which they start. Only `numbers`
+    and `done` are always present.
     """
 
     numbers: str
     """The current epoch or step of each loop, separated by spaces."""
-    position: int
-    """The current epoch or step of the only loop, in checkpoints without `numbers`."""
+    infers_passes: bool
+    """True if the loaders did not count their passes per iteration. It is set on loading."""
     ends: str
     """JSON: the declared end of each loop over `steps`, by its number."""
     done: int

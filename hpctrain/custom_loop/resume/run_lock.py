@@ -8,11 +8,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
+from hpctrain.compat.run_location import find_legacy_run_dir
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
-from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR
 from hpctrain.runs.nested_runs import choose_training_folder
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
@@ -69,7 +70,7 @@ class RunDirectoryLock:
         requested = launcher_out or script_out
         folder = None if requested is None else start / os.path.expanduser(requested)
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
-            folder = _find_legacy_run_dir(name, folder, start) or folder
+            folder = find_legacy_run_dir(name, folder, start) or folder
             if launcher_out and folder and not interactive:
                 outs = [given or "" for given in earlier]
                 first = outs[0] if outs else None
@@ -88,18 +89,3 @@ class RunDirectoryLock:
         """Unlock a folder in which no training has started, so that the script can try again."""
         del self._used[self._n_earlier :]
         self.exit_stack.close()
-
-
-def _find_legacy_run_dir(name: str, folder: Path | None, start: Path) -> Path | None:
-    """Return an output directory to resume from in the place that release 0.2.0 used, or None.
-
-    If the script had changed its working directory, that release created it below the new directory
-    rather than the initial one (`start`). Local.
-    """
-    if folder is None:
-        has_current = find_resumable_run(name, start / RUNS_DIR)
-        return None if has_current else find_resumable_run(name, RUNS_DIR)
-    if not folder.is_relative_to(start) or has_checkpoint(folder):
-        return None
-    relative = folder.relative_to(start)
-    return relative if has_checkpoint(relative) else None

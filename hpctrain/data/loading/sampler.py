@@ -35,6 +35,7 @@ from zlib import crc32
 import numpy as np
 import torch
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.index_permutation import IndexPermutation
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
@@ -398,8 +399,7 @@ class GlobalBatchSampler:
         for name, current in self._settings_to_match_on_resume().items():
             if saved[name] != current:
                 raise ConfigError(_format_resume_mismatch(name, saved[name], current))
-        # Checkpoints up to release 0.3.0 lack this counter; their runs always shuffled in memory.
-        self._computes_order = bool(saved.get("computes_order"))
+        self._computes_order = read_kept_settings(saved).computes_order
         self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:  # asynchronous ranks have each saved their own position
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())

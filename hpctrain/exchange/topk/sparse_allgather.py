@@ -98,7 +98,3 @@ class SparseAllgather(SparseCollective):
         for slot in self._slots:
             _, indices_K, values_K = slot.decode(step, bucket)
             yield indices_K, values_K
-
-
-Sparse = SparseCollective
-"""The name under which earlier releases documented `SparseCollective`."""

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.sparse_vector import SparseVector
@@ -459,11 +460,12 @@ class TopkExchange(Exchange):
 
     def _load_adam_rule(self, state: State) -> None:
         """Restore the rule for Adam, or turn it off in a run that was begun without it. Local."""
-        if state.counters.get("rule") != "adam":
+        kept = read_kept_settings(state.counters)
+        if not kept.uses_adam_rule:
             self.adam_rule = None
             self.algorithm = self.algorithm.removesuffix(_ADAM_RULE_NOTE)
         if self.adam_rule:
-            if not state.counters.get("finds_tables"):
+            if not kept.finds_tables:
                 self.adam_rule.table_finder = None
             if is_table := state.tensors.get("is_table"):
                 self.adam_rule.tables = is_table.tensor.nonzero().flatten().tolist()

@@ -5,8 +5,8 @@ The text appears in `hpctrain status`, in the summary at the end of training and
 
 from __future__ import annotations
 
+from hpctrain.compat.stored_times import describe_earlier_times
 from hpctrain.runs.account.attempts import PARTS
-from hpctrain.runs.account.earlier_releases import EARLIER_LABELS
 from hpctrain.runs.account.run_account import LABELS, RunAccount
 from hpctrain.units import format_duration, format_node_hours
 
@@ -61,7 +61,7 @@ def list_remarks(account: RunAccount) -> list[str]:
         _describe_steps(account),
         _describe_queue(account),
         _describe_unknown_ends(account),
-        _describe_earlier_releases(account.earlier_releases),
+        describe_earlier_times(account.earlier_releases),
         account.largest_loss,
     ]
     return [remark for remark in remarks if remark]
@@ -91,13 +91,3 @@ def _describe_unknown_ends(account: RunAccount) -> str:
     if not count:
         return ""
     return f"The time after the last heartbeat of {count} failed attempt(s) was not measured."
-
-
-def _describe_earlier_releases(times: dict[str, float]) -> str:
-    texts = []
-    for name, value in times.items():
-        if name == "node_hours":
-            texts.append(format_node_hours(3600 * value))
-        else:
-            texts.append(f"{EARLIER_LABELS[name]} {format_duration(value)}")
-    return f"Attempts before hpctrain 0.5.0 recorded only: {', '.join(texts)}." if texts else ""

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from hpctrain.compat.stored_times import read_earlier_times
 from hpctrain.runs.account.attempts import PARTS, Attempt, read_attempts
-from hpctrain.runs.account.earlier_releases import read_earlier_times
 from hpctrain.runs.account.job_records import read_launch_ends
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run

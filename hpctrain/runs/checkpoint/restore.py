@@ -12,6 +12,12 @@ from typing import Any
 
 import torch
 
+from hpctrain.compat.stored_state import (
+    CONTENT_TENSOR,
+    make_rank_layout,
+    strip_wrappers,
+    upgrade_checkpoint,
+)
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint.manifest import STATE_FILE
 from hpctrain.runs.checkpoint.resharding import Resharder
@@ -27,7 +33,6 @@ from hpctrain.runs.checkpoint.tensor_reader import (
 from hpctrain.runs.checkpoint.writers import digest
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import (
-    CONTENT,
     EXTRA,
     FROM_RANK_0,
     LOCAL,
@@ -38,7 +43,6 @@ from hpctrain.state import (
     Placed,
     State,
     StridedRange,
-    strip_wrapper_prefixes,
 )
 from hpctrain.transport.communicator import Communicator
 
@@ -141,7 +145,7 @@ def load_checkpoint_states(
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return {part: _strip_wrappers(state) for part, state in parts.items()}
+    return upgrade_checkpoint({part: strip_wrappers(state) for part, state in parts.items()})
 
 
 def _check_same_components(folder: Path, saved: Collection[str], now: Collection[str]) -> None:
@@ -200,11 +204,10 @@ def _apply_rank_overrides(
         prefix = f"{part}/{LOCAL}."
         own = {k.removeprefix(prefix): saved.pop(k) for k in list(saved) if k.startswith(prefix)}
         layout = own.pop(LOCAL_LAYOUT.removeprefix(f"{LOCAL}."), None)
-        stored = layout or own.pop("text", None)  # releases up to 0.2.0 wrote "text"
+        stored = layout or own.pop(CONTENT_TENSOR, None)
         if stored:
             text = files.read(stored.writer, stored.key, stored.entry).numpy().tobytes().decode()
-            old_content = {"counters": {CONTENT: text}, "tensors": []}
-            content: Any = json.loads(text) if layout else old_content
+            content: Any = json.loads(text) if layout else make_rank_layout(text)
             state.counters = content["counters"]
             layouts[part] = text
             # Drop those of rank 0's tensors that this rank did not have.
@@ -261,7 +264,8 @@ def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
     parts = read_checkpoint_index(folder / STATE_FILE)["parts"]
-    return {part: State(counters=_decode_json_scalars(content)) for part, content in parts.items()}
+    states = {part: State(counters=_decode_json_scalars(saved)) for part, saved in parts.items()}
+    return upgrade_checkpoint(states)
 
 
 def _decode_json_scalars(content: dict[str, Any]) -> dict[str, Counter]:
@@ -304,7 +308,7 @@ def load_unsharded_component(folder: Path, part: str) -> State:
             full = resharder.load_flat_vectors({key: target})[key].tensor
             tensors[key] = Placed(full.reshape(lengths))
     state = State({key.removeprefix(prefix): placed for key, placed in tensors.items()}, counters)
-    return _strip_wrappers(state)
+    return strip_wrappers(state)
 
 
 def load_model_from_checkpoint(folder: Path) -> State:
@@ -329,24 +333,6 @@ def load_model_from_checkpoint(folder: Path) -> State:
     if "average" in parts:
         state.tensors |= load_unsharded_component(folder, "average").tensors
     return state
-
-
-def _strip_wrappers(state: State) -> State:
-    """Remove wrapper prefixes, such as torch.compile's "_orig_mod.", from checkpointed names.
-
-    Earlier releases saved the names with these prefixes.
-
-    The keys inside a packed `state_dict()` stay, since `load_state_dict()` expects them.
-    """
-    packed = (CONTENT, EXTRA)
-    counters: dict[str, Counter] = {}
-    for name, value in state.counters.items():
-        if type(value) is str and name not in packed:
-            counters[strip_wrapper_prefixes(name)] = strip_wrapper_prefixes(value)
-        else:
-            counters[strip_wrapper_prefixes(name)] = value
-    tensors = {strip_wrapper_prefixes(name): placed for name, placed in state.tensors.items()}
-    return State(tensors, counters)
 
 
 def _count_replicas(replicas: Mapping[str, Counter]) -> int:

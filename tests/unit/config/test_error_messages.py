@@ -32,6 +32,7 @@ from hpctrain.analysis.plan.network import load_measured_link, parse_network_lin
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.batch.replay_policy import read_batch_plan_file
+from hpctrain.compat import stored_config
 from hpctrain.config.loader import load_config as load_config
 from hpctrain.data import ArrayFiles, CifarBinary, Idx, ImageFolder, Libsvm, Text
 from hpctrain.data.sources import digits
@@ -41,7 +42,7 @@ from hpctrain.launch import container_image, job_monitor, job_spec
 from hpctrain.launch.site_profile import load_site_profile
 from hpctrain.launch.sweep_grid import expand_search_grid
 from hpctrain.models.warm_start import load_initial_weights
-from hpctrain.runs import environment_info, legacy_config, status_text
+from hpctrain.runs import environment_info, status_text
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.lock.lock_owner import LockOwner
@@ -318,7 +319,7 @@ def read_run_folder(run: Path) -> None:
         lambda run: load_config(run / "config.toml"),
         lambda run: read_batch_plan_file(run / "batch_plan.jsonl"),
         lambda run: environment_info.read_dataset_description(run / "env.json"),
-        lambda run: legacy_config.drop_legacy_config_defaults(
+        lambda run: stored_config.drop_legacy_config_defaults(
             run / "config.toml", "", {"exchange": {}}
         ),
         lambda run: LockOwner.from_file(run / "claims/00000001/owner.json"),

@@ -19,7 +19,7 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 
 MIB = 1 << 20
-RELEASED = BucketSizing(None, on_gpu=False)
+RELEASED = BucketSizing(1, on_gpu=False).resumed_from(State())
 PER_RANK = 1000
 
 

@@ -52,11 +52,21 @@ LAYERS = [
     "clock",
     "state",
     "config_base",
+    "atomic_file",
     "units",
     "errors",
     "compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
+
+COMPAT_LAYERS = {
+    "hpctrain.compat.replaced_example": "config",
+    "hpctrain.compat.run_location": "runs",
+    "hpctrain.compat.stored_config": "runs",
+    "hpctrain.compat.stored_times": "runs",
+    "hpctrain.compat.stored_state": "state",
+}
+"""A module that translates stored runs belongs to the layer whose readers and types it uses."""
 
 LOOP_LAYERS = [
     *("track", "reconcile", "attach"),
@@ -111,7 +121,7 @@ def all_imports() -> list[Import]:
 
 
 def layer_of(dotted: str) -> str:
-    return dotted.removeprefix("hpctrain.").split(".")[0]
+    return COMPAT_LAYERS.get(dotted) or dotted.removeprefix("hpctrain.").split(".")[0]
 
 
 def module_of(file: Path) -> str:
@@ -164,6 +174,8 @@ def test_modules_import_only_from_lower_layers():
     ("file", "target"),
     [
         ("errors.py", "hpctrain.cli"),
+        ("compat/kept_settings.py", "hpctrain.state"),
+        ("clock.py", "hpctrain.compat.stored_config"),
         ("custom_loop/track.py", "hpctrain.trainer.trainer"),
         ("custom_loop/resume/resume_manager.py", "hpctrain.custom_loop.checks.loop_source"),
         ("data/sources/mnist_idx.py", "hpctrain.models.cnn"),
@@ -222,6 +234,16 @@ def test_every_top_level_name_has_a_layer():
     assert names == {*LAYERS, "__init__"}
     inside = {path.stem for path in (PACKAGE / "custom_loop").glob("[!_]*")}
     assert inside == set(LOOP_LAYERS)
+
+
+def test_few_files_outside_compat_name_an_earlier_release():
+    """`compat/` translates stored runs, so that other code needs no history."""
+    number = r"(?<![\d.])0\.[1-9]\.\d"
+    phrase = r"(earlier|older|first|previous)\s+(hpctrain\s+)?release(?!s? of torch)|earlier version"
+    files = [file for file in FILES if file.parent.name != "compat"]
+    files.remove(PACKAGE / "__init__.py")  # It holds the current version.
+    naming = [file for file in files if re.search(f"(?i){number}|{phrase}", file.read_text())]
+    assert len(naming) <= 15, "\n".join(map(str, naming))
 
 
 def test_functions_are_short():

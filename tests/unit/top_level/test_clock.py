@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from hpctrain.clock import TrainingClock
+from hpctrain.compat.stored_state import upgrade_checkpoint
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
@@ -46,7 +47,8 @@ def test_a_legacy_clock_without_summed_samples_resumes():
     """Release 0.1.0 stored a rank's steps and samples, or their mean over ranks."""
     local = Placed(torch.tensor([12.0, 190.0], dtype=torch.float64), "per_rank", "mean")
     clock = TrainingClock(1000, 4000, None, asynchronous=True)
-    clock.load_state(State({"own": local}, {"step": 10, "samples": 640}))
+    parts = upgrade_checkpoint({"clock": State({"own": local}, {"step": 10, "samples": 640})})
+    clock.load_state(parts["clock"])
     assert (clock.local_step, clock.samples) == (12, 640)
     clock.count_step(64, 16)
     clock.set_from_allreduced_counts(4 * clock.local_step, 4 * clock.local_samples, 4)

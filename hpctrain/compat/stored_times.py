@@ -14,6 +14,7 @@ from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.metrics.run_totals import read_time_and_bytes_totals
 from hpctrain.runs.node_hours import JobNodeUsage, sum_node_seconds
 from hpctrain.runs.status_text import read_last_step
+from hpctrain.units import format_duration, format_node_hours
 
 EARLIER_LABELS = {
     "counted_steps_s": "steps that counted",
@@ -62,3 +63,14 @@ def _sum_field(metrics: Path, name: str, before_s: float) -> float:
             if (line.get("time_s") or 0.0) < before_s:
                 total += line.get(name) or 0.0
     return total
+
+
+def describe_earlier_times(times: dict[str, float]) -> str:
+    """Return a sentence that lists the result of `read_earlier_times`, or "" if it is empty."""
+    texts = []
+    for name, value in times.items():
+        if name == "node_hours":
+            texts.append(format_node_hours(3600 * value))
+        else:
+            texts.append(f"{EARLIER_LABELS[name]} {format_duration(value)}")
+    return f"Attempts before hpctrain 0.5.0 recorded only: {', '.join(texts)}." if texts else ""
