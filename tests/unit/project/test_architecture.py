@@ -239,7 +239,9 @@ def test_every_top_level_name_has_a_layer():
 def test_few_files_outside_compat_name_an_earlier_release():
     """`compat/` translates stored runs, so that other code needs no history."""
     number = r"(?<![\d.])0\.[1-9]\.\d"
-    phrase = r"(earlier|older|first|previous)\s+(hpctrain\s+)?release(?!s? of torch)|earlier version"
+    phrase = (
+        r"(earlier|older|first|previous)\s+(hpctrain\s+)?release(?!s? of torch)|earlier version"
+    )
     files = [file for file in FILES if file.parent.name != "compat"]
     files.remove(PACKAGE / "__init__.py")  # It holds the current version.
     naming = [file for file in files if re.search(f"(?i){number}|{phrase}", file.read_text())]
