@@ -417,4 +417,6 @@ def has_readable_values(value: object) -> bool:
         return False
     if torch._C._are_functorch_transforms_active() or torch._C._is_tracing():
         return False
+    if torch._C._len_torch_dispatch_stack():  # selective checkpointing records every operation
+        return False
     return not (value.is_cuda and torch.cuda.is_current_stream_capturing())

@@ -127,8 +127,13 @@ class RestartedDataCheck:
 
 
 def _copy_some_values(tensor: Tensor) -> AsyncHostCopy:
-    stride = tensor.numel() // _MAX_VALUES + 1
-    return AsyncHostCopy(tensor.detach().flatten()[::stride].clone())
+    values = tensor.detach()
+    # Flattening would copy all of a tensor that is not contiguous, such as an expanded mask.
+    while not values.is_contiguous() and values.numel() > _MAX_VALUES:
+        longest_axis = values.shape.index(max(values.shape))
+        values = values.movedim(longest_axis, 0)[::2]
+    stride = values.numel() // _MAX_VALUES + 1
+    return AsyncHostCopy(values.flatten()[::stride].clone())
 
 
 def _checksum(sample: AsyncHostCopy) -> str:

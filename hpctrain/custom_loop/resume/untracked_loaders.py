@@ -17,8 +17,15 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    DataLoader,
+    RandomSampler,
+    SequentialSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
+from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.resume import generators
 
@@ -49,6 +56,7 @@ class UntrackedLoaders:
         self._thread: int | None = threading.get_ident()
         self._record: dict[str, bytes] = {}
         self._n_passes = 0
+        self._starting_loader: object = None
         self._patches = ExitStack()
         self._iterator_patches = ExitStack()
         self.resumed_step: int | None = None
@@ -61,7 +69,9 @@ class UntrackedLoaders:
         self.release()
         self._record = snapshot
         self._n_passes = 0
-        self._patches.enter_context(observe_method(DataLoader, "__iter__", self._start))
+        # Persistent workers restart without the second method, and a subclass may skip the first.
+        for name in ("__iter__", torch_compat.GET_ITERATOR):
+            self._patches.enter_context(observe_method(DataLoader, name, self._start))
         self._patches.enter_context(self._iterator_patches)
 
     def release_iterators(self) -> None:
@@ -81,14 +91,18 @@ class UntrackedLoaders:
     def _start(self, start: Callable[..., Any], loader: Any, /) -> Any:
         if threading.get_ident() != self._thread or hasattr(loader, "first_batch"):
             return start(loader)
-        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
-        uses_seeds = loader.num_workers or isinstance(sampler, _RANDOM_SAMPLERS)
+        if loader is self._starting_loader:
+            return start(loader)
         is_full = self._n_passes >= _MAX_PASSES and self.resumed_step is None
-        if is_full or not uses_seeds or not torch.is_grad_enabled():
+        if is_full or not self._uses_seeds(loader) or not torch.is_grad_enabled():
             return start(loader)
         self._n_passes += 1
         current = _Pass(self._n_passes, loader.generator)
-        iterator = self._read(current, start, loader)
+        self._starting_loader = loader
+        try:
+            iterator = self._read(current, start, loader)
+        finally:
+            self._starting_loader = None
         can_be_patched = inspect.isfunction(type(iterator).__next__)
         if can_be_patched and current.number <= _MAX_PASSES:
             current.iterator = weakref.ref(iterator)
@@ -97,6 +111,13 @@ class UntrackedLoaders:
         else:
             self._reseed(current)  # the first `next` may draw the order unobserved
         return iterator
+
+    def _uses_seeds(self, loader: Any) -> bool:
+        sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
+        if loader.num_workers or isinstance(sampler, _RANDOM_SAMPLERS):
+            return True
+        # A custom sampler may skip to its place. Beside a loader that restarts, that is unlikely.
+        return self._n_passes > 0 and not isinstance(sampler, SequentialSampler)
 
     def _fetch(self, current: _Pass, fetch: Callable[..., Any], iterator: Any, /) -> Any:
         if iterator is not current.iterator():

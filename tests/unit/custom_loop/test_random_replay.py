@@ -175,6 +175,37 @@ def test_a_loader_that_a_thread_prefetches_gets_new_samples_too(kind, tmp_path):
     assert len({sample for sample, _ in first + second}) == N
 
 
+class LoaderWithOwnIter(DataLoader):
+    def __iter__(self):
+        return self._get_iterator()
+
+
+class CustomSampler:
+    def __iter__(self):
+        yield from torch.randperm(10_000).tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "loaders",
+    [
+        [LoaderWithOwnIter(range(10_000), shuffle=True)],
+        [DataLoader(range(9), shuffle=True), DataLoader(range(10_000), sampler=CustomSampler())],
+    ],
+    ids=["a subclass", "a second loader with a custom sampler"],
+)
+def test_other_loaders_that_are_read_ahead_get_new_samples_too(loaders, tmp_path):
+    def loop(track, source, loader):
+        *_, batches = map(iter, loaders)
+        next(batches)
+        for _ in track.steps(N):
+            yield int(next(batches))
+
+    (first,) = launch(tmp_path, 1, 2, loop=loop)
+    (second,) = launch(tmp_path, 1, loop=loop)
+    assert len({sample for sample, _ in first + second}) == N
+
+
 def augment(samples):
     """Draw more random numbers for some samples than for others."""
     return torch.rand(sum(samples)).sum() + sum(random.random() for _ in range(sum(samples)))

@@ -5,6 +5,7 @@ import pickle
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
 from hpctrain.custom_loop.checks import restarted_data
 from tests.support.untracked_streams import (
@@ -43,6 +44,30 @@ def test_data_is_found_beside_noise_and_after_a_validation(tmp_path):
     for _ in range(2):
         train_on_stream(tmp_path, "zipped order", 4, wrap=wrap)
     assert has_warned_of_restart(tmp_path)
+
+
+def test_selective_checkpointing_sees_no_operation_of_the_check(tmp_path):
+    seen = set()
+
+    def policy(context, operation, *args, **kwargs):
+        seen.add(operation)
+        return False
+
+    def wrap(model):
+        def contexts():
+            return create_selective_checkpoint_contexts(policy)
+
+        return lambda x: checkpoint(model, x, use_reentrant=False, context_fn=contexts)
+
+    train_on_stream(tmp_path, "zipped order", 4, wrap=wrap)
+    assert torch.ops.aten.addmm.default in seen
+    assert torch.ops.aten.clone.default not in seen
+
+
+def test_an_expanded_input_is_not_copied_whole():
+    petabytes = torch.arange(8.0).expand(2**24, 2**24, 8)
+    sample = restarted_data._copy_some_values(petabytes).wait_and_get_tensor()
+    assert 1 < len(sample.unique()) <= len(sample) <= 4096
 
 
 def test_only_the_first_steps_are_observed(tmp_path, monkeypatch):
