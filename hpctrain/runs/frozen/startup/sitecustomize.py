@@ -59,7 +59,7 @@ def _observe_program() -> None:
     if not importlib.util.find_spec("hpctrain"):
         # `hpctrain run` has blocked SIGUSR1, which would never reach the script's own handler.
         if "HPCTRAIN_SIGNAL_HELD" in os.environ:
-            signal.signal(signal.SIGUSR1, lambda *_: None)
+            signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # child programs inherit this
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
         return
     # Importing the package also unblocks SIGUSR1, for which the script may have its own handler.
