@@ -96,12 +96,14 @@ MODELS = {
     "resnet50": Model("microsoft/resnet-50", "ResNetForImageClassification", 2, SGD),
     "distilgpt2": Model("distilbert/distilgpt2", "GPT2LMHeadModel", 1, ADAMW),
 }
+WITH_PEERS = ("plain", "full", "powersgd", "horovod", "horovod16")
 CASES = {
-    "distilgpt2": Case("distilgpt2", Layout(2, 1, "1gbit")),
-    "resnet50": Case("resnet50", Layout(2, 1, "1gbit")),
+    "distilgpt2": Case("distilgpt2", Layout(2, 1, "1gbit"), WITH_PEERS),
+    "resnet50": Case("resnet50", Layout(2, 1, "1gbit"), WITH_PEERS),
+    "distilgpt2-fast": Case("distilgpt2", Layout(2, 1), (*WITH_PEERS, "dense")),
+    "resnet50-fast": Case("resnet50", Layout(2, 1), (*WITH_PEERS, "dense")),
     "resnet50-4x2": Case("resnet50", Layout(4, 2)),
     "resnet50-1x2": Case("resnet50", Layout(1, 2)),
-    "resnet50-dense": Case("resnet50", Layout(2, 1), ("plain", "dense", "horovod")),
     "distilgpt2-script": Case("distilgpt2", Layout(2, 1, "1gbit"), ("plain", "script")),
 }
 LOOP_WAYS = ("plain", "script", "horovod", "horovod16", "powersgd")

@@ -10,7 +10,8 @@ from benchmarks.speed.real_model_step import CASES
 
 def test_cases_with_the_same_layout_share_the_plain_loop():
     jobs = benchmark.jobs_by_layout(CASES)[CASES["distilgpt2"].layout]
-    assert [job.way for job in jobs if job.model == "distilgpt2"] == ["plain", "full", "script"]
+    ways = [job.way for job in jobs if job.model == "distilgpt2"]
+    assert ways == [*benchmark.WITH_PEERS, "script"]
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -24,12 +25,12 @@ def test_only_the_trainer_starts_without_the_allocators_variables(name):
 
 
 def test_a_way_has_the_median_step_and_the_highest_peak_of_its_jobs():
-    plain, full = CASES["resnet50"].jobs
+    plain, full = CASES["resnet50-1x2"].jobs
     measured = {
         plain: [{"step_s": 2.0, "peak_mib": 1}],
         full: [{"step_s": step, "peak_mib": peak} for step, peak in ((9, 5), (3, 6), (2, 7))],
     }
-    figures = benchmark.summarize(CASES["resnet50"], measured)["full"]
+    figures = benchmark.summarize(CASES["resnet50-1x2"], measured)["full"]
     assert (figures["step_s"], figures["peak_mib"], figures["over_plain"]) == (3, 7, 1.5)
 
 

@@ -1,1 +1,1 @@
-"""Trains a configuration with DDP and its hooks, as the peer of `four_methods.py`."""
+"""Trains a configuration with stock Horovod or DDP, for comparisons with `hpctrain train`."""

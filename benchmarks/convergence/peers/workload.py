@@ -1,14 +1,12 @@
 """The model, data, sample order and learning rate of an hpctrain configuration, for baselines.
 
-A baseline supplies only the gradient exchange. `steps` yields each step's local batch, evaluates
-between steps, and stops when an evaluation is not finite.
+A baseline supplies only the gradient exchange.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import math
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -28,23 +26,12 @@ from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.transport.threads import run_threads
 
 
-def parse_arguments(**extra: dict[str, Any]) -> argparse.Namespace:
-    """Parse a baseline's command line; `extra` defines its additional options."""
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the arguments that every baseline has."""
     parser = argparse.ArgumentParser()
     parser.add_argument("config", help="a TOML file of hpctrain; its [exchange] is not read")
     parser.add_argument("--out", type=Path, required=True, help="result file that rank 0 writes")
-    for name, options in extra.items():
-        parser.add_argument(f"--{name.replace('_', '-')}", **options)
-    return parser.parse_args()
-
-
-def link_bytes() -> int:
-    """Return the bytes sent over eth0 in this network namespace; 0 if there is no eth0."""
-    for line in Path("/proc/net/dev").read_text().splitlines():
-        name, _, numbers = line.strip().partition(":")
-        if name == "eth0":
-            return int(numbers.split()[8])
-    return 0
+    return parser
 
 
 class Workload:
@@ -57,10 +44,9 @@ class Workload:
         self._data = run_threads(1, lambda comm: self.run.data.load(comm, self.run.seed))[0]
         RngState(self.run.seed, rank).seed_for_model_init()
         self.model = self.run.model.build(self._data.spec)
-        self._curve: list[list[float]] = []
-        self._curve_s: list[float] = []
-        self._step_s: list[float] = []
-        self._bytes: list[int] = []
+        self._samples_before_step = 0
+        self._batch_global = 0
+        self._training_s = 0.0
 
     def build_optimizer(self) -> torch.optim.Optimizer:
         """Create the torch optimizer that matches the run's configuration."""
@@ -85,65 +71,48 @@ class Workload:
             lr=lr,
             momentum=config.momentum,
             nesterov=config.nesterov,
+            fused=True,
             weight_decay=config.weight_decay,
         )
 
-    def clip_gradients(self) -> None:
-        """Clip the gradient norm if the run is configured to; call it after the all-reduce."""
-        max_norm = self.run.optimiser.clip_norm
-        if max_norm is not None:
-            torch.nn.utils.clip_grad_norm_(self.model.parameters(), max_norm)
-
-    @property
-    def clips(self) -> bool:
-        """True if the run clips gradients."""
-        return self.run.optimiser.clip_norm is not None
-
-    def loss(self, outputs: Tensor, targets: Tensor) -> Tensor:
-        """Return the mean cross-entropy over this rank's samples and their tokens."""
-        return F.cross_entropy(outputs.flatten(0, -2), targets.flatten())
-
-    def steps(
-        self,
-        optimizer: torch.optim.Optimizer,
-        total: Callable[[Tensor], Tensor],
-    ) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the (inputs, targets) of each step, timing and evaluating in between.
-
-        Args:
-            optimizer: Its learning rate is set before each step.
-            total: Sums a tensor over all ranks.
-        """
-        run, train = self.run, self._data.train
-        assert run.train.steps is not None
-        total_samples = run.train.steps * run.batch.batch_global
+    def steps(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yield this rank's (inputs, targets) for each step, and time the whole loop."""
+        run = self.run
+        train = self._data.train
         order = GlobalBatchSampler(len(train), run.seed, self._rank, self._size)
         self.model.train()
         with PrefetchingLoader(train, order, None, run.data.prefetch) as loader:
-            for step in range(1, run.train.steps + 1):
-                sent, began = link_bytes(), time.perf_counter()
-                before = loader.samples_seen
+            began_s = time.perf_counter()
+            for _ in range(run.train.steps):
+                self._samples_before_step = loader.samples_seen
                 batch = loader.next_batch(run.batch.batch_global)
-                lr = run.lr.lr_at(before, total_samples, len(train), batch.batch_global)
-                for group in optimizer.param_groups:
-                    group["lr"] = lr
-                yield next(iter(batch.micro_batches))
-                self._step_s.append(time.perf_counter() - began)
-                self._bytes.append(link_bytes() - sent)
-                if self._evaluation_due(step):
-                    self._evaluate(step, total)
-                    if not math.isfinite(self._curve[-1][1]):
-                        break
-        if self._rank == 0:
-            self._write_results()
+                self._batch_global = batch.batch_global
+                (samples,) = batch.micro_batches
+                yield samples
+            self._training_s = time.perf_counter() - began_s
 
-    def _evaluation_due(self, step: int) -> bool:
-        every, last = self.run.evaluate.every_steps, self.run.train.steps
-        return step == last or bool(every and step % every == 0)
+    def loss(self, model: torch.nn.Module, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return this rank's mean loss; `model` is the workload's, or a wrapper around it."""
+        if hasattr(self.model, "per_sample_loss"):
+            return model(inputs, targets).mean()
+        return F.cross_entropy(model(inputs), targets)
+
+    def update(self, optimizer: torch.optim.Optimizer) -> None:
+        """Clip the all-reduced gradients, and apply them with the scheduled learning rate."""
+        run = self.run
+        if run.optimiser.clip_norm is not None:
+            torch.nn.utils.clip_grad_norm_(self.model.parameters(), run.optimiser.clip_norm)
+        total_samples = run.train.steps * run.batch.batch_global
+        lr = run.lr.lr_at(
+            self._samples_before_step, total_samples, len(self._data.train), self._batch_global
+        )
+        for group in optimizer.param_groups:
+            group["lr"] = lr
+        optimizer.step()
 
     @torch.no_grad()
-    def _evaluate(self, step: int, total: Callable[[Tensor], Tensor]) -> None:
-        """Record the mean validation loss and accuracy, with the set sharded over the ranks."""
+    def write_result(self, sum_over_ranks: Callable[[Tensor], Tensor]) -> None:
+        """Write the validation loss, the accuracy and the seconds of all steps. Collective."""
         test, spec = self._data.test, self._data.spec
         sums = torch.zeros(2, dtype=torch.float64)
         self.model.eval()
@@ -153,18 +122,7 @@ class Workload:
             indices = torch.arange(start, stop).numpy()
             parts = per_sample_loss(self.model, spec, *test.batch(indices, epoch=0))
             sums += torch.stack([part.sum() for part in parts]).double()
-        self.model.train()
-        self._curve.append([step, *(total(sums) / len(test)).tolist()])
-        self._curve_s.append(sum(self._step_s[1:]))
-
-    def _write_results(self) -> None:
-        record = {
-            "parameters": sum(p.numel() for p in self.model.parameters()),
-            "steps": len(self._step_s),
-            "diverged": any(not math.isfinite(loss) for _, loss, _ in self._curve),
-            "curve": [p for p in self._curve if math.isfinite(p[1])],
-            "curve_s": self._curve_s,
-            "step_s": self._step_s,
-            "link_bytes": self._bytes,
-        }
-        self._args.out.write_text(json.dumps(record))
+        loss, accuracy = (sum_over_ranks(sums) / len(test)).tolist()
+        result = {"loss": loss, "accuracy": accuracy, "steps": self.run.train.steps}
+        if self._rank == 0:
+            self._args.out.write_text(json.dumps(result | {"step_s": self._training_s}))
