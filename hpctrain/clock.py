@@ -59,10 +59,10 @@ class TrainingClock:
     total_samples: int
     """The run length that schedules use. Training ends there unless `total_steps` is set."""
     total_steps: int | None
-    full_batch_total: int | None = None
+    legacy_total: int | None = None
     """`total_samples` as if no epoch ended in a short batch."""
-    assumes_full_batches: bool = False
-    """True if schedules use `full_batch_total`, as a resumed run may require."""
+    legacy_schedule: bool = False
+    """True if schedules use `legacy_total`, as a resumed run may require."""
     step: int = 0
     samples: int = 0
     local_step: int = 0
@@ -91,8 +91,8 @@ class TrainingClock:
             steps_per_epoch = math.ceil(samples_per_epoch / batch_global)
             epochs, extra_steps = divmod(train.steps, steps_per_epoch)
             samples = epochs * samples_per_epoch + extra_steps * batch_global
-            full_batch_total = train.steps * batch_global
-            return cls(samples_per_epoch, samples, train.steps, full_batch_total=full_batch_total)
+            legacy_total = train.steps * batch_global
+            return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
         if train.samples is not None:
             return cls(samples_per_epoch, train.samples, total_steps=None)
         if train.budget is not None:
@@ -163,7 +163,7 @@ class TrainingClock:
         counters: dict[str, Counter] = {
             "step": self.step,
             "samples": self.samples,
-            "as_released": self.assumes_full_batches,
+            "as_released": self.legacy_schedule,
         }
         if not self.asynchronous:
             return State(counters=counters)
@@ -179,9 +179,9 @@ class TrainingClock:
         """Restore the step and sample counters from a checkpoint."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
-        self.assumes_full_batches = read_kept_settings(state.counters).assumes_full_batches
-        if self.assumes_full_batches and self.full_batch_total is not None:
-            self.total_samples = self.full_batch_total
+        self.legacy_schedule = read_kept_settings(state.counters).assumes_full_batches
+        if self.legacy_schedule and self.legacy_total is not None:
+            self.total_samples = self.legacy_total
         self.local_step = self.step
         self.local_samples = 0
         self.samples_before = self.samples

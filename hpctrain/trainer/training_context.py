@@ -229,7 +229,7 @@ class TrainingContext:
         for name, component in self._checkpointed_components().items():
             component.load_state(states[name])
         clock = self.clock
-        if clock.total_steps is not None and not (clock.assumes_full_batches or clock.asynchronous):
+        if clock.total_steps is not None and not (clock.legacy_schedule or clock.asynchronous):
             # The remaining steps may have another batch size than the earlier ones.
             steps_left = max(clock.total_steps - clock.step, 0)
             samples_left = self.loader.samples_in_next_steps(
