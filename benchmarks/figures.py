@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 
 FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
-    "selection": "benchmarks.speed.topk_selection:draw",
     "four_methods": "benchmarks.convergence.four_methods:draw",
     "distilgpt2": "benchmarks.convergence.distilgpt2:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",

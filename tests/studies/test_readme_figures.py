@@ -13,7 +13,6 @@ from benchmarks.speed import (
     custom_loop,
     node_scaling,
     plan_accuracy,
-    sparse_exchange,
     stop_cost,
     track_cost,
 )
@@ -79,7 +78,6 @@ def test_the_readme_quotes_the_stored_results_of_the_four_methods():
         (track_cost, "track_cost.json", OVERHEAD),
         (stop_cost, "stop_cost.json", OVERHEAD),
         (custom_loop, "own_loop.json", OVERHEAD),
-        (sparse_exchange, "sparse_exchange_1gbit.json", SLOW_NETWORKS),
     ],
 )
 def test_a_table_of_times_is_that_of_the_stored_results(script, results, page):

@@ -8,9 +8,8 @@ Every call takes a new sample at another offset, so the threshold cannot drift a
 When fewer than k elements exceed t (about one call in 500), the pass is repeated with a lower t.
 The result is always the exact top k; ties go to the lowest indices.
 
-Cost on one core: 2 (numba) to 4 (NumPy) times an in-place `r += g` at n = 2.5e7 and k = 1 %
-(benchmarks/speed/topk_selection.py). Memory: the collected elements. NumPy also needs 5 bytes per
-element of a block, and a vector of the weights if there are any.
+docs/benchmarks/overhead.md gives the time on one core. The collected elements need memory. NumPy
+also needs 5 bytes per element of a block, and a vector of the weights if there are any.
 
 The sampled threshold comes from Deep Gradient Compression (Lin et al. 2018, arXiv 1712.01887,
 section 5), with two differences: the sample has about 2e4 elements instead of 1 %, and exactly k

@@ -227,6 +227,7 @@ def test_a_signal_reaches_the_launcher_behind_a_wrapper(fakes, tmp_path):
 
 OWN_HANDLER = """
 import os, signal, sys, time
+assert os.system("kill -USR1 $$") == 0, "the signal has killed a child program"
 warned = []
 signal.signal(signal.SIGUSR1, lambda *_: warned.append(True))
 read_end, write_end = os.pipe()
