@@ -155,7 +155,9 @@ class CommonGrid:
                 for axis, other in pair_axes(layout.apply_to_axes(axes), wanted.axes):
                     self._compare_points(header.name, axis, source, other)
             variable.add_file(header, layouts[row_axis, axes])
-            variable.implies_gaps |= header.implies_gaps
+            if header.has_default_fill:
+                variable.default_fill = "gap"
+            variable.applies_range |= header.has_valid_range
             variable.range_is_unpacked |= header.range_is_unpacked
         return variable
 

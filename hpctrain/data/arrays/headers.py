@@ -42,7 +42,8 @@ class Header:
     chunks: tuple[int, ...] | None
     attributes: dict[str, str]
     fill_values: list[Any]
-    implies_gaps: bool
+    has_default_fill: bool
+    has_valid_range: bool
     range_is_unpacked: bool = False
     times: Times | None = None
     """The coordinate of the time axis, or the file's one time if the array has no such axis."""
@@ -130,7 +131,8 @@ class _HeaderReader:
             chunks=array.chunks,
             attributes=read_descriptions(array, ("units",) if first else _DESCRIPTIONS),
             fill_values=array.fill_values,
-            implies_gaps=array.implies_gaps,
+            has_default_fill=array.default_fill_value is not None,
+            has_valid_range=array.valid_range is not None,
         )
         if array.is_packed and array.valid_range:
             key = (member, array.valid_range)

@@ -17,6 +17,7 @@ from hpctrain.data.arrays.common_grid import CommonGrid, VariableFiles
 from hpctrain.data.arrays.common_rows import Series
 from hpctrain.data.arrays.fields import Fields
 from hpctrain.data.arrays.headers import Header, read_headers
+from hpctrain.data.arrays.implied_gaps import settle_implied_gaps
 from hpctrain.data.arrays.layout import Layout
 from hpctrain.data.arrays.row_axis import RowAxis, find_main_input
 from hpctrain.data.arrays.time_axis import TimeStep, is_one_step
@@ -65,7 +66,9 @@ def inspect_variables(
     needs_time = config.lead > 0 or predicts or has_separate_files
     headers = read_headers(config.root, keys, decode=config.decode, needs_time=needs_time)
     if config.align:
-        return _Aligner(config, names, headers, predicts=predicts).align()
+        aligned = _Aligner(config, names, headers, predicts=predicts).align()
+        aligned.warnings |= settle_implied_gaps(config, aligned.series, predicts=predicts)
+        return aligned
     stored = _take_as_stored(config, names, headers, predicts=predicts)
     try:
         aligned = _Aligner(config, names, headers, predicts=predicts).align()
@@ -158,10 +161,12 @@ class _Aligner:
             if lacks_rows:
                 return VariableFiles(headers, [None] * len(headers))
         found = [self._row_axis.find(header, may_be_static=may_be_static) for header in headers]
+        main = as_list(self._names[key.replace("targets", "inputs")])[self._main]
+        if self._row_axis.prefers_first_axis(headers, self._headers[main]):
+            found = [0] * len(headers)
         files = VariableFiles(headers, found)
         if may_be_static and (None in found or (len(headers), headers[0].axes[0].length) == (1, 1)):
             return files  # a static field may come from the training set, whatever the input is
-        main = as_list(self._names[key.replace("targets", "inputs")])[self._main]
         return files.borrow_grid(self._headers[main])
 
     def _warn_of_bare_targets(self, main: Series, targets: list[Series]) -> None:

@@ -94,7 +94,8 @@ class JoinedArray:
         values = self._open(index).read(
             np.zeros(1, int) if variable.repeats_row else rows,
             layout.row_axis,
-            implied_gaps=variable.implies_gaps,
+            default_fill=variable.default_fill,
+            applies_range=variable.applies_range,
             range_is_unpacked=variable.range_is_unpacked,
         )
         values = layout.apply(values)

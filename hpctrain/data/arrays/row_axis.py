@@ -53,6 +53,30 @@ class RowAxis:
             return None
         return None if self.is_forecast and header.axes[0].is_space else 0
 
+    def prefers_first_axis(self, headers: list[Header], main: list[Header]) -> bool:
+        """Return True if the first axis has the main input's rows, and only a role misleads."""
+        if any(self.find(header, may_be_static=True) == 0 for header in headers):
+            return False
+        name, n_rows = self._measure_rows(main)
+        if sum(header.axes[0].length for header in headers) != n_rows:
+            return False
+        first = headers[0].axes[0]
+        lengths = [axis.length for axis in main[0].axes if axis.role == first.role]
+        if self.role not in headers[0].roles:
+            # Two files may use a name such as "y" for unrelated axes.
+            return bool(lengths) and first.length not in (1, *lengths)
+        # A later axis may only share the role of the samples, as a lead time does.
+        is_on_grid = first.is_space or bool(lengths)
+        return not is_on_grid and self._measure_rows(headers) != (name, n_rows)
+
+    def _measure_rows(self, headers: list[Header]) -> tuple[str, int]:
+        """Return the name of the axis that `find` chooses, and its length over all files."""
+        axes = []
+        for header in headers:
+            index = self.find(header, may_be_static=False)
+            axes.append(Axis(1) if index is None else header.axes[index])
+        return axes[0].name, sum(axis.length for axis in axes)
+
     def describe_doubt(self, header: Header) -> str:
         """Return a warning if the main input's samples are probably not meant as such."""
         has_time = TIME in header.roles

@@ -129,7 +129,7 @@ def _names_by_key(
 
 
 def describe_arrays(config: ArrayFiles) -> dict[str, Any]:
-    """Build the `reading` argument of `open_array_datasets` from file headers alone."""
+    """Build the `reading` argument of `open_array_datasets` without measuring statistics."""
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
     return _plan_reading(config, inspect_variables(config, names).variables).to_json()
 
@@ -139,15 +139,11 @@ def _plan_reading(config: ArrayFiles, variables: dict[str, list[Variable]]) -> _
     inputs = Preprocessing("inputs" in moved, levels_are_channels=config.levels_are_channels)
     targets = Preprocessing("targets" in moved, levels_are_channels=config.levels_are_channels)
     targets.change_over = config.lead if config.predict_change else 0
-    if preprocessing.has_class_labels(config, variables["targets"]):
-        if config.predict_change:
-            raise ConfigError(
-                "data.predict_change needs quantities, but the targets are read as classes. Set "
-                'data.task = "regression", or remove the key'
-            )
-        # A label outside the valid range is often a class of its own, such as the background.
-        for variable in variables["targets"] + variables.get("test_targets", []):
-            variable.implies_gaps = False
+    if config.predict_change and preprocessing.has_class_labels(config, variables["targets"]):
+        raise ConfigError(
+            "data.predict_change needs quantities, but the targets are read as classes. Set "
+            'data.task = "regression", or remove the key'
+        )
     return _Reading(variables, config.decode, config.lead, inputs, targets, config.history)
 
 

@@ -12,11 +12,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
 from hpctrain.errors import BackendError, DataError
+
+DefaultFill = Literal["value", "gap", "error"]
+"""What NetCDF's default fill value becomes when it is read."""
 
 _NEUTRAL_PACKING = {"scale_factor": 1, "add_offset": 0}
 _DEFAULT_FILL_VALUES = {
@@ -126,15 +129,19 @@ class StoredArray:
         return bool(self._packing.keys() & _NEUTRAL_PACKING.keys())
 
     @property
-    def implies_gaps(self) -> bool:
-        """True if the array has a valid range, or NetCDF's default fill value applies."""
-        return self._default_fill_value is not None or self.valid_range is not None
+    def _has_unit(self) -> bool:
+        return self.is_packed or str(self.get_attribute("units", "")) not in ("", "1")
 
     @cached_property
-    def _default_fill_value(self) -> Any:
+    def default_fill_value(self) -> Any:
+        """The number that marks unwritten values in NetCDF, or None if it does not apply."""
         value = _DEFAULT_FILL_VALUES.get(self.stored_dtype.str[1:])
         is_replaced = "_FillValue" in self.attributes or "_Unsigned" in self._packing
         if value is None or is_replaced or not self.is_netcdf:
+            return None
+        # Among plain integers, that number may be a saturated pixel, a clipped signal or an id.
+        kind = self.stored_dtype.kind
+        if (kind == "u" and not self.is_packed) or (kind == "i" and not self._has_unit):
             return None
         return self.stored_dtype.type(value)
 
@@ -149,11 +156,10 @@ class StoredArray:
         are_numbers = all(isinstance(bound, int | float | np.number) for bound in bounds)
         # Images and classes have no unit, and often use a value outside the range, such as 0.
         may_be_codes = self.stored_dtype.itemsize == 1 or "flag_values" in self.attributes
-        has_unit = self.is_packed or str(self.get_attribute("units", "")) not in ("", "1")
         if (
             not are_numbers
             or self.stored_dtype.kind not in "iuf"
-            or (may_be_codes and not has_unit)
+            or (may_be_codes and not self._has_unit)
         ):
             return None
         low, high = (self._apply_sign(np.array(bound))[()] for bound in bounds)
@@ -186,7 +192,8 @@ class StoredArray:
         rows: np.ndarray,
         axis: int | None = 0,
         *,
-        implied_gaps: bool = False,
+        default_fill: DefaultFill = "value",
+        applies_range: bool = False,
         range_is_unpacked: bool = False,
     ) -> np.ndarray:
         """Return the values (B, ...) of ascending, distinct rows, with NaN for gaps.
@@ -194,7 +201,8 @@ class StoredArray:
         Args:
             rows: Indices along `axis`.
             axis: The axis of rows, or None to read the whole array as one row.
-            implied_gaps: Also apply the valid range and the default fill value, as netCDF4 does.
+            default_fill: What NetCDF's default fill value becomes. An error is a DataError.
+            applies_range: Turn the values outside the valid range into gaps, as netCDF4 does.
             range_is_unpacked: Keep the values that lie in the valid range after unpacking.
         """
         is_range = rows[-1] - rows[0] == len(rows) - 1
@@ -209,11 +217,16 @@ class StoredArray:
         stored = np.require(stored, stored.dtype.newbyteorder("="), ["C_CONTIGUOUS", "WRITEABLE"])
         values = self._unpack(stored)
         gaps = [stored == fill_value for fill_value in self._fill_numbers]
-        default = self._default_fill_value if implied_gaps else None
+        default = None if default_fill == "value" else self.default_fill_value
         # Finding the maximum is faster than comparing, and rules out the default of floats.
         if default is not None and not stored.max(initial=0) < default:
             gaps.append(stored == default)
-        if implied_gaps and self.valid_range:
+            if default_fill == "error" and gaps[-1].any():
+                raise DataError(
+                    f"{self.name} has unwritten values, which the rows sampled at the start did "
+                    f"not show. Declare them as gaps with the attribute missing_value = {default}"
+                )
+        if applies_range and self.valid_range:
             gaps.append(self._is_outside(self._apply_sign(stored)))
             if range_is_unpacked and self.is_packed:
                 rounding = abs(self._packing.get("scale_factor", 0))

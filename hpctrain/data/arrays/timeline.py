@@ -75,7 +75,7 @@ def sort_by_time(
 ) -> Timeline:
     """Sort the rows of each ensemble member by time, and find its holes.
 
-    Rows keep their order if a time is unknown, or occurs twice in one file.
+    Rows keep their order if a time is unknown, occurs twice in one file, or falls and is no date.
 
     Raises:
         DataError: Two files overlap in part.
@@ -94,10 +94,18 @@ def sort_by_time(
                 "stored order. Remove the repeated rows, or save each series in its own file"
             )
             return timeline
+    falls = np.diff(times.values) < 0
+    runs_backward = falls[np.diff(file_N) == 0].any() or (falls.any() and falls.all())
+    if runs_backward and not times.has_dates:  # an age, such as "ka BP", falls as time passes
+        timeline = keep_stored_order(times, files, rows)
+        row = int(falls.argmax())
+        timeline.warnings["direction"] = (
+            f"the time falls from {times.format(row)} to {times.format(row + 1)} and is no date, "
+            "so the rows keep their stored order. Sort them if the forecast should run otherwise"
+        )
+        return timeline
     overlap = _find_overlap(instants, times.values)
-    # Simulations all count from the same time, but may differ in their length or their step.
-    are_simulations = not times.has_dates and all(own[0] == 0 for own in instants)
-    if overlap and not allows_overlap and not are_simulations:
+    if overlap and not allows_overlap and not _are_simulations(times, rows, instants):
         first, second = (_describe_span(files[n], times, file_N == n) for n in overlap)
         raise DataError(
             f"{first} and {second} overlap in part, so validation could repeat training pairs. "
@@ -133,6 +141,21 @@ def _find_overlap(instants: list[np.ndarray], values: np.ndarray) -> tuple[int, 
     steps = np.diff(np.unique(values))
     is_one_series = not shares_times and is_one_step(steps, _usual_step(steps)).mean() > 0.9
     return None if is_one_series else overlaps[0]
+
+
+def _are_simulations(times: Times, rows: Sequence[int], instants: list[np.ndarray]) -> bool:
+    """Return True if overlapping files start together, and are not cut from a single series."""
+    if not times.has_dates and all(own[0] == 0 for own in instants):
+        return True
+    # With adaptive steps, even the first times differ, but by less than a step.
+    parts = [np.sort(part) for part in np.split(times.values, np.cumsum(rows)[:-1])]
+    firsts = [part[0] for part in parts]
+    step = _usual_step(np.concatenate([np.diff(part) for part in parts]))
+    if times.has_dates:
+        repeats_rows = bool((np.diff(np.sort(times.values)) < 1e-6 * step).any())
+    else:
+        repeats_rows = bool(np.isin(firsts, np.concatenate([part[1:] for part in parts])).any())
+    return bool(np.ptp(firsts) < 0.99 * step) and not repeats_rows
 
 
 def _number_members(instants: list[np.ndarray]) -> list[int]:

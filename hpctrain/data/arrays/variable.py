@@ -11,6 +11,7 @@ import numpy as np
 from hpctrain.data.arrays.axes import Axis
 from hpctrain.data.arrays.headers import Header
 from hpctrain.data.arrays.layout import Layout
+from hpctrain.data.arrays.stored_array import DefaultFill
 from hpctrain.errors import DataError
 
 Names = str | list[str]
@@ -35,8 +36,9 @@ class Variable:
     dtype: str = "bool"
     """A dtype that holds the unpacked values of all files, promoted as each file is added."""
     has_fill_value: bool = False
-    implies_gaps: bool = False
-    """True if a valid range or NetCDF's default fill value marks gaps too."""
+    default_fill: DefaultFill = "value"
+    applies_range: bool = False
+    """True if the values outside a file's valid range are gaps."""
     range_is_unpacked: bool = False
     integer_fill_value: int | None = None
     rows_per_chunk: int = 1
@@ -55,7 +57,7 @@ class Variable:
     @property
     def declares_gaps(self) -> bool:
         """True if values may be missing."""
-        return self.has_fill_value or self.implies_gaps
+        return self.has_fill_value or self.applies_range or self.default_fill == "gap"
 
     @property
     def row_bytes(self) -> int:

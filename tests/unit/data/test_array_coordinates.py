@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.cli.check_config import check
 from hpctrain.data import ArrayFiles
-from hpctrain.data.arrays import statistics
+from hpctrain.data.arrays import implied_gaps, statistics
 from hpctrain.data.arrays.unit_names import are_same_unit
 from hpctrain.data.fingerprint import find_changed_data, fingerprint_data
 from hpctrain.errors import DataError
@@ -184,6 +184,40 @@ def test_simulations_of_different_lengths_are_separate_series():
     assert read_pairs()[0] == consecutive((0, 8), (8, 20))
 
 
+@pytest.mark.parametrize("times", [np.arange(20.0)[::-1], np.arange(355, 375) % 365])
+def test_a_falling_time_that_is_no_date_keeps_the_stored_order(times):
+    make_series().assign_coords(time=times).to_netcdf("a.nc")
+    pairs, (warning,) = read_pairs()
+    assert pairs == consecutive((0, 20))
+    assert "keep their stored order" in warning
+
+
+@pytest.mark.parametrize("n_leads", [2, 20])
+def test_a_lead_time_of_the_targets_does_not_count_the_samples(n_leads):
+    make_series().to_netcdf("x.nc")
+    stored = make_series(levels=[*range(n_leads)]).drop_vars("time")
+    stored = stored.rename(time="init", level="lead")
+    stored.lead.attrs = {"axis": "T"}
+    stored.to_netcdf("y.nc")
+    (_, targets), _, _ = read_samples(inputs="x.nc:v", targets="y.nc:v", lead=1)
+    assert np.array_equal(targets, stored[1 : 1 + len(targets)])
+
+
+@pytest.mark.parametrize("units", ["s", "seconds since 2001-01-01"])
+def test_adaptive_simulations_may_start_apart_but_a_duplicate_is_refused(units):
+    def write(start, times):
+        part = make_series()[start : start + 10]
+        part.assign_coords(time=("time", times, {"units": units})).to_netcdf(f"{start}.nc")
+
+    times = np.cumsum([1, 0.9, *[1] * 9])
+    write(0, times[:10])
+    write(10, 1.04 * times[:10])
+    assert read_pairs()[0] == consecutive((0, 10), (10, 20))
+    write(10, times[1:])
+    with pytest.raises(DataError, match="overlap in part"):
+        read_pairs()
+
+
 def write_overlap(series):
     series[:12].to_netcdf("1.nc")
     series[10:].to_netcdf("2.nc")
@@ -282,6 +316,7 @@ def write_and_read(stored, attributes, form="NETCDF4", **keys):
     ("stored", "attributes"),
     [
         (np.float32([1, 2, 9.969209968386869e36]), {}),
+        (np.int16([1, 2, -32767]), {"units": "m"}),
         (np.int16([1, 2, -32767]), {"scale_factor": 0.5}),
         (np.float32([150, 350, -999]), {"valid_range": np.float32([150, 350])}),
         (np.int32([0, 2, -1]), {"valid_min": np.int32(0)}),
@@ -321,6 +356,40 @@ def test_bytes_labels_and_ranges_in_unpacked_units_lose_no_values(stored, attrib
     assert np.allclose(found, stored * attributes.get("scale_factor", 1))
 
 
+@pytest.mark.parametrize(
+    ("stored", "n_gaps", "message"),
+    [
+        (np.arange(-20.0, 0), 0, "100% .* valid_min .* is ignored"),
+        (np.arange(-10.0, 10), 10, r"50% .* \(-10 to -1\) .* become gaps"),
+        (np.tile([-999.0, 5], 10), 10, "^$"),
+    ],
+)
+def test_a_valid_range_erases_no_measurements_silently(stored, n_gaps, message):
+    found, _ = write_and_read(stored, {"valid_min": 0.0})
+    assert np.isnan(found).sum() == n_gaps
+    assert re.search(message, "".join(read_samples(inputs="a.nc:v", targets="a.nc:v")[2]))
+
+
+@pytest.mark.parametrize(
+    "stored",
+    [np.float32([1, np.nan, -np.inf]), np.uint16([1, 2, 65535]), np.int64([1, 2, 2**60 + 1])],
+)
+def test_netcdf_variables_without_gaps_arrive_unchanged(stored):
+    write_and_read(stored, {"units": "count"}, task="own")
+    names = dict.fromkeys(["inputs", "targets", "test_inputs", "test_targets"], "a.nc:v")
+    for found in read_samples(**names, task="own")[0]:
+        np.testing.assert_equal(found.ravel().tolist(), stored.tolist())
+
+
+def test_an_unwritten_record_that_the_sample_misses_is_never_a_value(monkeypatch):
+    monkeypatch.setattr(implied_gaps, "_SAMPLE_VALUES", 1)
+    stored = np.float32([1, 9.969209968386869e36, 3, 4, 5])
+    assert np.isnan(write_and_read(stored, {}, standardize=True)[0][1])
+    with pytest.raises(DataError, match=r"missing_value = 9.969209968386869e\+36"):
+        write_and_read(stored, {})
+    assert np.isnan(write_and_read(stored, {"missing_value": stored[1]})[0][1])
+
+
 @pytest.mark.parametrize("name", ["a.nc:z", "z.nc:z", "once.nc:z", "z.npy"])
 def test_a_static_field_is_one_channel_whatever_the_history(name):
     series = make_series()
@@ -332,6 +401,14 @@ def test_a_static_field_is_one_channel_whatever_the_history(name):
     (inputs, _), _, warnings = read_samples(**forecast_of(inputs=["a.nc:v", name], history=2))
     assert np.array_equal(inputs[3], [series[3], series[4], height])
     assert not warnings
+
+
+def test_an_input_that_only_shares_the_name_of_an_axis_is_not_static():
+    table = make_series()[:, 0].drop_vars(["time", "lat", "lon"])
+    table.rename(time="x", lon="y").to_netcdf("a.nc")
+    table[:, 0].rename(time="y").to_netcdf("b.nc")
+    (inputs, _), _, _ = read_samples(inputs=["a.nc:v", "b.nc:v"], targets="b.nc:v")
+    assert np.array_equal(inputs[:, 0], inputs[:, -1])
 
 
 def test_each_file_may_have_its_own_static_field():
