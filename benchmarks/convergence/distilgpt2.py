@@ -91,7 +91,7 @@ def fine_tune(methods: Sequence[str], budget_s: float = BUDGET_S) -> None:
     """Run one job for each method, and store its result."""
     distilgpt2_job.load_model()  # the nodes read it from the cache
     tokens = draw_windows()
-    with start_cluster(NODES, rate="1gbit", measure=False) as (cluster, home):
+    with start_cluster(NODES, rate="1gbit") as (cluster, home):
         for method in methods:
             folder = home / method
             folder.mkdir()

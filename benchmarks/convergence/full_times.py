@@ -62,7 +62,7 @@ def time_methods(args: argparse.Namespace) -> None:
     """Run each method with each seed, and store the results."""
     setup = {"rate": args.rate, "is_whole": not args.steps, "cpu": describe_machine()["cpu"]}
     seeds = args.seeds[:1] if args.steps else args.seeds
-    with start_cluster(NODES, rate=args.rate, measure=False) as (cluster, home):
+    with start_cluster(NODES, rate=args.rate) as (cluster, home):
         for seed in seeds:
             for method in args.methods:
                 folder = home / f"{method}-{seed}"
