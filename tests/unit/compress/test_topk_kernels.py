@@ -177,7 +177,7 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
             topk_select_numba.add_and_find_above(x_N, terms, None, 0.0, 0, stop)
     for params_N, density, n_chunks, message in [
         (x_N[:99], 0.1, 2, "differ in length"),
-        (x_N, 0.1, 1, "do not fit"),
+        (x_N, 0.1, 1, "one element per chunk"),
         (x_N, 0.5, 2, "too short"),
     ]:
         results = indices_K, np.zeros(10, np.float32), np.zeros(n_chunks)
