@@ -7,7 +7,8 @@ repository): 1.56 billion parameters, a fixed global batch, float32 gradients an
 step time is taken from one node, and the bandwidth is fitted on the smallest job with several.
 
 The virtual nodes' times are the stored ones of `slow_links`. Nothing is fitted there: the forecast
-gets the configuration, the computing time and the link's nominal rate.
+gets the configuration, the computing time and the link's nominal rate. Top-k's CPU times are fitted
+on the stored steps of `real_model_step`.
 """
 
 from __future__ import annotations
@@ -15,10 +16,9 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
-from benchmarks.convergence import distilgpt2
 from benchmarks.convergence import slow_links_report as slow_links
 from benchmarks.faults.harness.results_file import markdown_table
-from benchmarks.figures import ROOT, format_rate
+from benchmarks.figures import ROOT, format_rate, read_results
 from hpctrain.analysis.plan.forecast import Workload, forecast
 from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.analysis.plan.methods import METHODS
@@ -28,6 +28,12 @@ from hpctrain.analysis.plan.workload import complete_workload
 VIRTUAL_NODES = 4
 PLANNED_AS = {"dense": "dense", "float16": "bfloat16", "int4": "int4", "ortholoco": "ortholoco"}
 """The methods of `slow_links` that `plan` can forecast, with their names there."""
+TOPK_JOBS = (
+    ("distilgpt2", "full", 81_912_576),
+    ("resnet50", "full", 25_557_032),
+    ("distilgpt2-script", "script", 81_912_576),
+)
+"""The case, the way and the parameters of the top-k jobs of `real_model_step` at 1 Gbit/s."""
 PIER = {
     "Vista": (1, {1: 12.185, 4: 3.306, 8: 1.822, 16: 1.076, 32: 0.705, 64: 0.550, 128: 0.529}),
     "Perlmutter": (4, {1: 21.771, 2: 13.397, 4: 8.111, 8: 5.712, 16: 4.125, 32: 3.378, 64: 2.972}),
@@ -76,12 +82,13 @@ def format_link_errors() -> str:
     return markdown_table(["Method", *map(format_rate, timings)], rows)
 
 
-def distilgpt2_error(name: str) -> float:
-    """Return the relative error of the forecast for the stored steps of distilgpt2."""
-    work = Workload(81_912_576, distilgpt2.median_step_s("alone"), distilgpt2.TUNING_STEPS)
-    (method,) = (each for each in METHODS if each.name == name)
-    predicted = forecast(work, Network(parse_network_link("1gbit")), method, distilgpt2.NODES, 0)
-    return predicted.step_s / distilgpt2.median_step_s(name) - 1
+def topk_error(case: str, way: str, parameters: int) -> float:
+    """Return the relative error of the forecast for a stored step of top-k on two nodes."""
+    ways = read_results(ROOT / "benchmarks/results/real_model_step.json")[case]["ways"]
+    work = Workload(parameters, ways["plain"]["step_s"], steps=1, is_configured=way == "full")
+    (method,) = (each for each in METHODS if each.name == "topk")
+    predicted = forecast(work, Network(parse_network_link("1gbit")), method, nodes=2, batch=0)
+    return float(predicted.step_s / ways[way]["step_s"] - 1)
 
 
 def main() -> None:
@@ -89,8 +96,8 @@ def main() -> None:
         errors = [f"{nodes} {error:+.0%}" for nodes, error in pier_errors(machine).items()]
         print(f"{machine}, by nodes: {', '.join(errors)}")
     print(format_link_errors())
-    for name in ("topk", "int4"):
-        print(f"distilgpt2, {name}: {distilgpt2_error(name):+.0%}")
+    for case, way, parameters in TOPK_JOBS:
+        print(f"{case}, top-k: {topk_error(case, way, parameters):+.0%}")
 
 
 if __name__ == "__main__":

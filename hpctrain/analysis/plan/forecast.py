@@ -65,6 +65,8 @@ class Workload:
     """The learning rate divided by its peak, in each of several equal parts of the run. The
     synchronization period of OrthoLoCo depends on it.
     """
+    is_configured: bool = False
+    """True for a run of `hpctrain train`, and False for a script."""
 
 
 @dataclass(frozen=True)
@@ -292,7 +294,10 @@ def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> t
 
 def _encode_s(work: Workload, method: Method, nodes: int) -> float:
     """Return the seconds in which a rank prepares and applies one exchange."""
-    ns = method.gpu_ns if work.has_gpus else method.cpu_ns / work.ranks_per_node
+    cpu_ns = method.cpu_ns
+    if work.is_configured and method.configured_cpu_ns is not None:
+        cpu_ns = method.configured_cpu_ns
+    ns = method.gpu_ns if work.has_gpus else cpu_ns / work.ranks_per_node
     if method.name == "ortholoco":
         # The operations of `apply_muon_update`, per element and row of a transformer's matrices.
         operations = 14 if work.has_gpus else 10

@@ -8,8 +8,8 @@ With M nodes, a node sends these bytes per parameter in one exchange:
     Leader SGD           (M - 1) / M * 4                    a broadcast
 
 NCCL's ring passes through all GPUs, so there M is the number of ranks. The other figures are from
-docs/benchmarks: steps and CPU times from slow-networks.md at commit 508f9c27, GPU times from
-overhead.md. The memory is that of docs/guides/gpus.md.
+docs/benchmarks: top-k's CPU times and all GPU times from overhead.md, and the steps and other CPU
+times from slow-networks.md at commit 508f9c27. The memory is that of docs/guides/gpus.md.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class Method:
     """The memory for the error-feedback residual of the exchange between groups, and for its
     rollback copy. The nodes of a group divide it among them.
     """
+    configured_cpu_ns: float | None = None
+    """Replaces `cpu_ns` in `hpctrain train`, if the method costs less there than in a script."""
 
     @property
     def has_rounds(self) -> bool:
@@ -142,7 +144,8 @@ METHODS = (
         pattern="slices",
         wire_bytes=0.01 * _SPARSE_ENTRY_BYTES,
         steps={"sgd": 1.0, "adamw": 1.0},
-        cpu_ns=5.5,
+        cpu_ns=5.7,
+        configured_cpu_ns=2.0,  # the sum stays sparse, and DDP makes no copy
         gpu_ns=0.15,
         node_memory=16.0,
         group_memory=8.0,

@@ -69,7 +69,7 @@ def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> 
     if not steps and length.samples:
         steps = length.samples / batch
     inputs.offer(origin, batch=batch, steps=steps, optimizer=_optimizer_family(run))
-    inputs.offer(origin, lr_decay=_sample_lr_decay(run))
+    inputs.offer(origin, lr_decay=_sample_lr_decay(run), is_configured=True)
     is_in_epochs = not steps and not length.budget
     needed = {"parameters", "step_s"}
     if is_in_epochs:
@@ -107,6 +107,7 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
     if (folder / "config.toml").is_file():
         run = load_config(folder / "config.toml").run
         inputs.offer(origin, optimizer=_optimizer_family(run), lr_decay=_sample_lr_decay(run))
+        inputs.offer(origin, is_configured=True)
     try:
         setup = json.loads(read_with_size_limit(folder / "env.json"))
         nodes = int(setup["nodes"])
