@@ -187,7 +187,8 @@ class CommonGrid:
             both = f'{sources[second]} is in "{second}", but {sources[first]} is in "{first}"'
             if is_same is False:
                 raise DataError(
-                    f'{both}. Convert the values to "{first}", or correct the attribute `units`'
+                    f'{both}. Convert the values to "{first}", or correct the attribute `units`. '
+                    "If they need no conversion, train with data.align = false"
                 )
             if is_same is None:
                 self.warnings.setdefault(

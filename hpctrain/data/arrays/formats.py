@@ -106,6 +106,12 @@ class _NumpyFile(ArrayFile):
     def has_array(self, name: str) -> bool:
         return isinstance(self._content, np.ndarray) or name in self._content.files
 
+    def _read_coordinate(self, name: str, shape: tuple[int, ...]) -> np.ndarray | None:
+        # pandas saves times as Python objects, which are never loaded. Training needs no times.
+        with suppress(DataError):
+            return super()._read_coordinate(name, shape)
+        return None
+
     def _open_array(self, name: str, label: str) -> StoredArray:
         array = self._content if isinstance(self._content, np.ndarray) else self._content[name]
 

@@ -97,7 +97,8 @@ def search_empty_channels(
     return [], (
         f"{training.array.name_channel(int(is_needed_C.argmax()))} has only gaps in all "
         f"{len(training.pairs):,} training samples, but values in the validation set. Leave it "
-        "out, or merge channels that continue each other, such as those of ERA5's axis expver"
+        "out, or merge channels that continue each other, such as those of ERA5's axis expver. "
+        "To train with it anyway, set data.align = false"
     )
 
 

@@ -45,6 +45,8 @@ class Header:
     has_default_fill: bool
     has_valid_range: bool
     range_is_unpacked: bool = False
+    reaches_default_fill: bool = False
+    """True if that number may be a packed value. Only a pattern's first file is examined."""
     times: Times | None = None
     """The coordinate of the time axis, or the file's one time if the array has no such axis."""
     first_axis_times: Times | None = None
@@ -139,6 +141,8 @@ class _HeaderReader:
             if key not in self._range_is_unpacked:
                 self._range_is_unpacked[key] = array.has_range_in_unpacked_units()
             header.range_is_unpacked = self._range_is_unpacked[key]
+        if array.is_packed and header.has_default_fill and not first:
+            header.reaches_default_fill = array.reaches_default_fill()
         if self._needs_time and member:  # a file that is a single array has no coordinates
             _add_times(header, file, places, group)
         self._first_headers.setdefault(member, header)

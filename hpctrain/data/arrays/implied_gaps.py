@@ -44,6 +44,8 @@ def settle_implied_gaps(
                 variable.default_fill = "value"
             if variable.applies_range and (text := _settle_range(config.root, series)):
                 warnings[f"range of {series.name}"] = text
+            if text := _settle_packed_default(config.root, series):
+                warnings[f"default of {series.name}"] = text
             expects_gaps = has_means or variable.has_fill_value or variable.applies_range
             if variable.default_fill == "gap" and not expects_gaps:
                 lost, _ = _sample_lost_values(config.root, series)
@@ -67,6 +69,26 @@ def _settle_range(root: str, series: Series) -> str:
         f"{series.name}: {len(lost) / n_values:.0%} of the sampled values ({distinct[0]:.4g} to "
         f"{distinct[-1]:.4g}) lie outside its valid_range, valid_min or valid_max, so {outcome}. "
         "If they are real values, remove that attribute, or set data.align = false"
+    )
+
+
+def _settle_packed_default(root: str, series: Series) -> str:
+    """Keep a default fill value that ends the range of packed values, and warn if it is common."""
+    variable = series.variable
+    if variable.default_fill != "gap" or not series.files.headers[0].reaches_default_fill:
+        return ""
+    if variable.applies_range:  # the range decides
+        variable.default_fill = "value"
+        return ""
+    lost, n_kept = _sample_lost_values(root, series)
+    variable.default_fill = "value"
+    n_values = len(lost) + n_kept
+    if len(lost) <= _MAX_LOST_SHARE * n_values:
+        return ""
+    return (
+        f"{series.name}: {len(lost) / n_values:.0%} of the sampled values are stored as NetCDF's "
+        f"default fill value, and are read as {lost[0]:.4g} because the other values come close to "
+        "it. If they are gaps, declare that number with the attribute missing_value"
     )
 
 

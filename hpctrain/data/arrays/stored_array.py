@@ -33,7 +33,9 @@ _DEFAULT_FILL_VALUES = {
     "f8": 9.969209968386869e36,
 }
 """What NetCDF stores for unwritten values. Bytes are left out, since images use all 256 values."""
-_RANGE_SAMPLE_VALUES = 1 << 16
+_SAMPLE_VALUES = 1 << 16
+_NEAR_SHARE = 0.25
+"""A number is near the data within this share of their span, since a sample lacks the extremes."""
 
 
 def import_reader(module: str, name: object) -> Any:
@@ -177,15 +179,30 @@ class StoredArray:
         literally would discard most distinct values, whereas real flags are few.
         """
         assert self.valid_range
-        count = max(3, _RANGE_SAMPLE_VALUES // max(1, math.prod(self.shape[1:])))
-        rows = np.unique(np.linspace(0, self.shape[0] - 1, min(count, 64)).astype(int))
-        stored = np.setdiff1d(self.read_stored(rows), self._fill_numbers)
-        stored = stored.astype(self.stored_dtype.newbyteorder("="))
+        stored = self._sample_stored()
         is_outside = self._is_outside(self._apply_sign(stored))
         n_disputed = (is_outside & ~self._is_outside(self._unpack(stored))).sum()
         if not n_disputed:
             return any(np.isfinite(b) and b.dtype.kind == "f" for b in self.valid_range)
         return bool(n_disputed > (~is_outside).sum())
+
+    def reaches_default_fill(self) -> bool:
+        """Tell from some rows whether the stored numbers come near NetCDF's default fill value.
+
+        Packing often uses all integers, and then stores the smallest value as -32767.
+        """
+        others = np.setdiff1d(self._sample_stored(), [self.default_fill_value]).astype(float)
+        if not len(others):
+            return False
+        distance = np.abs(others - float(self.default_fill_value)).min()
+        return bool(distance < _NEAR_SHARE * np.ptp(others))
+
+    def _sample_stored(self) -> np.ndarray:
+        """Return the distinct stored numbers of some rows, without the declared fill values."""
+        count = max(3, _SAMPLE_VALUES // max(1, math.prod(self.shape[1:])))
+        rows = np.unique(np.linspace(0, self.shape[0] - 1, min(count, 64)).astype(int))
+        stored: np.ndarray = np.setdiff1d(self.read_stored(rows), self._fill_numbers)
+        return stored.astype(self.stored_dtype.newbyteorder("="))
 
     def read(
         self,

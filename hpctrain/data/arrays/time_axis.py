@@ -68,6 +68,16 @@ class Times(NamedTuple):
                 return Times(days, "days since 1970-01-01", "proleptic_gregorian")
         return self
 
+    def may_be_digits_of_dates(self) -> bool:
+        """Return True if the numbers begin with a year, like 200112 or 2001123118.
+
+        They jump at the end of a day or a year, but could also be counters, so they stay numbers.
+        """
+        if self.values.min() < 1e5 or not re.search("^$|yyyy|%y", self.units.lower()):
+            return False
+        years = self.values / 10 ** (np.floor(np.log10(self.values)) - 3)
+        return bool(((years >= 1800) & (years < 2400)).all())
+
     def in_seconds(self) -> Times:
         """Return dates as seconds, rounded so that sums of fractional days become exact."""
         units = re.sub(r"^\w+", "seconds", self.units)

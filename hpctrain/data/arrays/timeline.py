@@ -106,6 +106,8 @@ def sort_by_time(
         return timeline
     overlap = _find_overlap(instants, times.values)
     if overlap and not allows_overlap and not _are_simulations(times, rows, instants):
+        if _share_only_ends(instants):  # no pair repeats
+            return keep_stored_order(times, files, rows)
         first, second = (_describe_span(files[n], times, file_N == n) for n in overlap)
         raise DataError(
             f"{first} and {second} overlap in part, so validation could repeat training pairs. "
@@ -141,6 +143,12 @@ def _find_overlap(instants: list[np.ndarray], values: np.ndarray) -> tuple[int, 
     steps = np.diff(np.unique(values))
     is_one_series = not shares_times and is_one_step(steps, _usual_step(steps)).mean() > 0.9
     return None if is_one_series else overlaps[0]
+
+
+def _share_only_ends(instants: list[np.ndarray]) -> bool:
+    """Return True if a file repeats at most the last time of another, as a restarted solver's."""
+    periods = sorted((own[0], own[-1]) for own in instants)
+    return all(start >= end for (_, end), (start, _) in pairwise(periods))
 
 
 def _are_simulations(times: Times, rows: Sequence[int], instants: list[np.ndarray]) -> bool:
@@ -182,6 +190,7 @@ def _number_members(instants: list[np.ndarray]) -> list[int]:
 def _find_interruptions(timeline: Timeline, files: Sequence[str], file_N: np.ndarray) -> None:
     """Set the interruptions of sorted rows, with the warnings about them."""
     times = timeline.times
+    jumps_by_notation = times.may_be_digits_of_dates()
     holes: list[int] = []
     for start, stop in pairwise([0, *timeline.member_starts, len(file_N)]):
         steps = np.diff(times.values[start:stop])
@@ -190,7 +199,7 @@ def _find_interruptions(timeline: Timeline, files: Sequence[str], file_N: np.nda
         is_odd = ~is_one_step(steps, usual) & ~is_hole
         n_lone_rows = (is_hole[1:] & is_hole[:-1]).sum()
         is_uneven = is_odd.sum() + n_lone_rows > _MAX_IRREGULAR_SHARE * len(steps)
-        if is_uneven or _skips_weekends(steps / usual):
+        if is_uneven or jumps_by_notation or _skips_weekends(steps / usual):
             is_odd |= is_hole
             found = _find_breaks(times.values[start:stop], _find_changes(file_N[start:stop]))
         else:

@@ -106,6 +106,32 @@ def test_working_days_and_dates_written_as_numbers_have_no_holes():
     assert read_pairs() == (consecutive((0, 20)), [])
 
 
+@pytest.mark.parametrize(("freq", "notation"), [("MS", "%Y%m"), ("2h", "%Y%m%d%H")])
+def test_the_jumps_of_other_notations_of_dates_are_no_holes(freq, notation):
+    series = make_series(freq=freq)
+    series.assign_coords(time=series.time.dt.strftime(notation).astype(int)).to_netcdf("a.nc")
+    pairs, (warning,) = read_pairs()
+    assert pairs == consecutive((0, 20))
+    assert "irregular" in warning
+
+
+def test_restart_files_may_share_their_ends():
+    make_series()[:11].to_netcdf("1.nc")
+    make_series()[10:].to_netcdf("2.nc")
+    pairs, (warning,) = read_pairs()
+    assert pairs == consecutive((0, 20))
+    assert "first in 2.nc" in warning
+
+
+def test_times_saved_as_python_objects_are_ignored():
+    values = np.arange(20.0).reshape(10, 2)
+    np.savez("x.npz", x=values, time=np.array(["2001-01-01"] * 10, object))
+    np.save("y.npy", values)
+    (inputs, targets), _, warnings = read_samples(inputs="x.npz:x", targets="y.npy")
+    assert np.array_equal(inputs, targets)
+    assert not warnings
+
+
 def test_the_same_dates_in_two_calendars_agree():
     encoding = {"time": {"units": "days since 1850-01-01"}}
     make_series().convert_calendar("noleap").to_netcdf("x.nc", encoding=encoding)
@@ -309,6 +335,16 @@ def write_and_read(stored, attributes, form="NETCDF4", **keys):
         expected = variable[:]
     names = dict.fromkeys(["inputs", "targets", "test_inputs", "test_targets"], "a.nc:v")
     return read_samples(**names, **keys)[0][1].ravel(), expected
+
+
+@pytest.mark.parametrize(("n_dry", "n_warnings"), [(1, 0), (100, 1)])
+def test_the_smallest_of_values_packed_into_all_integers_is_no_gap(n_dry, n_warnings):
+    stored = np.int16([*[-32767] * n_dry, *range(-32000, 32767, 300)])
+    rain, _ = write_and_read(stored, {"scale_factor": 0.5, "add_offset": 32767 / 2})
+    assert np.array_equal(rain, stored / 2 + 32767 / 2)
+    _, _, warnings = read_samples(inputs="a.nc:v", targets="a.nc:v")
+    assert len(warnings) == n_warnings
+    assert all("are read as 0 " in warning for warning in warnings)
 
 
 @pytest.mark.parametrize("form", ["NETCDF4", "NETCDF3_CLASSIC"])
