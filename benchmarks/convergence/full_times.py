@@ -107,6 +107,8 @@ def main() -> None:
     run.add_argument("--steps", type=int, help="time only this many steps, with the first seed")
     args = parser.parse_args()
     if args.command == "run":
+        if args.steps and "hpctrain" in args.methods:
+            parser.error("--steps is for the peers, because full.toml counts its length in epochs")
         time_methods(args)
     print(format_table())
 

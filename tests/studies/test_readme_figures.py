@@ -8,11 +8,12 @@ from statistics import mean, median
 
 import pytest
 
-from benchmarks.convergence import distilgpt2, four_methods, slow_links_report, whole_runs
+from benchmarks.convergence import distilgpt2, full_times, slow_links_report
 from benchmarks.speed import (
     custom_loop,
     node_scaling,
     plan_accuracy,
+    real_model_step,
     stop_cost,
     track_cost,
 )
@@ -40,36 +41,32 @@ def test_the_method_advised_for_pretraining_beats_the_float16_hook(rate):
     assert median(gains) > 1
 
 
-def readme_prose_after(figure: str) -> str:
-    """Return the README's text from a figure to the end of its section."""
-    _, rest = (ROOT / "README.md").read_text().split(f"figures/{figure}.svg")
-    return " ".join(rest.partition("\n## ")[0].split())
+STEPS = json.loads((ROOT / "benchmarks/results/real_model_step.json").read_text())
 
 
-def test_the_readme_quotes_the_stored_fine_tunings():
+def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
-    losses = {name: run["curve"][-1][2] for name, run in distilgpt2.read_fine_tunings().items()}
-    quoted = losses["topk"], min(losses["float16"], losses["powersgd"]), losses["ddp"]
-    prose = readme_prose_after("distilgpt2")
-    assert re.findall(r"\d\.\d+", prose) == [f"{loss:.2f}" for loss in quoted]
-    assert f"{distilgpt2.BUDGET_S} s" in prose
+    assert full_times.format_table() in SLOW_NETWORKS.read_text()
+    assert real_model_step.format_table(STEPS) in OVERHEAD.read_text()
 
 
-def test_the_readme_quotes_the_stored_results_of_the_four_methods():
-    def stored(field, variant, *nodes):
-        return mean(
-            run[field]
-            for run in whole_runs.read_results(four_methods.LOG)
-            if run["variant"] == variant and run["nodes"] in nodes
-            if run["seed"] in four_methods.SEEDS and not run["settings"]
-        )
+def test_the_readme_quotes_the_stored_comparisons():
+    methods = ("hpctrain", "powersgd", "horovod16")
+    runs = distilgpt2.read_fine_tunings()
+    seconds = [distilgpt2.seconds_to_loss(runs[m], distilgpt2.target_loss(runs)) for m in methods]
+    expected = [[f"{value:.0f} s" if value else "not reached" for value in seconds]]
+    for case in ("resnet50", "resnet50-fast"):
+        step_s = {way: figures["step_s"] for way, figures in STEPS[case]["ways"].items()}
+        seconds = step_s["full"], step_s["powersgd"], min(step_s["horovod"], step_s["horovod16"])
+        expected.append([f"{value:.2f} s" for value in seconds])
+    for rate in full_times.RATES:
+        runs = full_times.read_whole_runs(rate)
+        seconds = [median(run["step_s"] for run in runs[method]) for method in methods]
+        accuracies = [mean(run["accuracy"] for run in runs[method]) for method in methods]
+        expected.append([f"{s:.0f} s, {a:.1%}" for s, a in zip(seconds, accuracies, strict=True)])
 
-    cases = [("full", 4), ("full", 64), ("dense", 1, 4)]
-    figures = {f"{stored('accuracy', *case):.1%}" for case in cases}
-    dense_mb = stored("mb_between_nodes", "dense", 4)
-    for variant in ("full", "powersgd"):
-        figures.add(f"1/{dense_mb / stored('mb_between_nodes', variant, 4):.0f}")
-    assert set(re.findall(r"[\d.]+%|1/\d+", readme_prose_after("four_methods"))) == figures
+    _, *rows = re.findall(r"^\| (.*) \|$", (ROOT / "README.md").read_text(), re.M)
+    assert [row.replace("**", "").split(" | ")[-3:] for row in rows] == expected
 
 
 @pytest.mark.parametrize(
