@@ -6,7 +6,10 @@ import json
 import sys
 from pathlib import Path
 
-from hpctrain.errors import EXIT_STOPPED
+import pytest
+
+from hpctrain.errors import EXIT_INTERNAL, EXIT_STOPPED
+from hpctrain.runs.status import read_status
 from tests.support.needs import needs_horovod
 
 PLAIN = """
@@ -51,6 +54,16 @@ TRACKED = PLAIN.replace("import torch\n", "import hpctrain\nimport torch\n").rep
     "track = hpctrain.track(model, optimizer, loader=loader, scheduler=scheduler)\n"
     "for epoch in track.epochs(3):",
 )
+# Rank 1 begins to wait for the end first, but notices it long after rank 0 has left.
+SLOW_EXIT = """
+import time
+from hpctrain.transport.mpi import exit_channel
+if hvd.rank() == 1:
+    exit_channel._POLL_S = 1
+else:
+    wait = exit_channel.ExitChannel.wait_for_end
+    exit_channel.ExitChannel.wait_for_end = lambda *arguments: time.sleep(0.2) or wait(*arguments)
+"""
 
 
 @needs_horovod
@@ -63,7 +76,7 @@ def test_a_stopped_horovod_script_ends_like_one_without_hpctrain(jobs):
     plain.write_text(PLAIN)
     launch(plain, 0)
     tracked = jobs.folder / "tracked.py"
-    tracked.write_text(TRACKED)
+    tracked.write_text(TRACKED.replace("hvd.init()\n", "hvd.init()" + SLOW_EXIT))
     launch(tracked, EXIT_STOPPED, STOP_AFTER="11")
     launch(tracked, 0)
     for rank in range(2):
@@ -73,3 +86,21 @@ def test_a_stopped_horovod_script_ends_like_one_without_hpctrain(jobs):
         assert 0 < steps_left <= len(expected["losses"]) - 11
         assert resumed["losses"] == expected["losses"][-steps_left:]
         assert resumed["weights"] == expected["weights"]
+
+
+@needs_horovod
+@pytest.mark.parametrize(
+    ("start", "end", "exit_code"),
+    [
+        ("", "hvd.shutdown()", 0),
+        ("from mpi4py import MPI", "horovod.torch.mpi_ops.shutdown(); MPI.Finalize()", 0),
+        ("", "hvd.shutdown(); 1 / 0", EXIT_INTERNAL),
+    ],
+    ids=["by Horovod", "by mpi4py", "before an error"],
+)
+def test_a_script_may_finalize_mpi_without_a_join(jobs, start, end, exit_code):
+    script = jobs.folder / "tracked.py"
+    script.write_text(f"import horovod.torch\n{start}{TRACKED}{end}")
+    job = jobs.run(2, sys.executable, str(script))
+    assert job.wait() == exit_code, job.text()
+    assert read_status(jobs.folder / "runs/tracked-001").state == "complete"

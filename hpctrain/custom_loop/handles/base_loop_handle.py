@@ -648,6 +648,11 @@ class SharedTrainingServices:
         for handle in self.handles:
             handle.equalize_replicas()
 
+    def join_handles(self) -> None:
+        """End the training of all open handles. Collective."""
+        for handle in list(self.handles):
+            handle.join()
+
     def shutdown(self, code: int) -> None:
         """Stop checkpointing, if it was enabled, and the watchdog that detects hung ranks.
 
@@ -717,6 +722,7 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
         context.abort_guard.on_peer_failure = context.revoke_completion
         excuse_hidden_errors(context.abort_guard.begin_clean_exit)
         atexit.register(context.log_exit_after_join)
+        mpi.call_before_finalize(context.join_handles)  # they could not be joined at exit
     return comm
 
 

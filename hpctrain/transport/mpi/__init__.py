@@ -10,8 +10,11 @@ import atexit
 import faulthandler
 import os
 import socket
+import sys
+from collections.abc import Callable
 from functools import cache
 from pathlib import Path
+from types import ModuleType
 
 import mpi4py
 
@@ -38,7 +41,14 @@ from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.open_files import raise_open_file_limit
 from hpctrain.transport.topology import Topology
 
-__all__ = ["MPI", "free_previous_communicators", "get_abort_guard", "get_mpi_info", "start"]
+__all__ = [
+    "MPI",
+    "call_before_finalize",
+    "free_previous_communicators",
+    "get_abort_guard",
+    "get_mpi_info",
+    "start",
+]
 
 _ABORT_TIMEOUT_S = 10
 """Time after which a rank exits by itself, since MPI_Abort may wait for a lost node."""
@@ -97,7 +107,7 @@ def start() -> MpiCommunicator:
     _MpiState.guard = AbortAllRanksGuard(
         label=f"rank {world.rank}/{world.size} {world.topology.hosts[world.rank]}",
         rank=world.rank,
-        abort_all=os._exit if is_alone else lambda code: MPI.COMM_WORLD.Abort(code),
+        abort_all=os._exit if is_alone else _abort_all_ranks,
         exits=ExitChannel(comm),
     )
     _MpiState.guard.install_excepthooks()
@@ -208,6 +218,30 @@ def free_previous_communicators() -> None:
     _MpiState.has_trained = True
 
 
+def call_before_finalize(callback: Callable[[], None]) -> None:
+    """Run `callback` before the script's own call of `MPI.Finalize` or `hvd.shutdown`. Local.
+
+    The latter finalizes MPI only if `hvd.init` has initialized it.
+    """
+    _prepend_once(callback, MPI, "Finalize")
+    hvd = sys.modules.get("horovod.torch")
+    was_started_by_script = _MpiState.allreduce == _UNKNOWN_ALLREDUCE
+    if was_started_by_script and hvd is not None and hvd.is_initialized():
+        _prepend_once(callback, hvd, "shutdown")
+
+
+def _prepend_once(callback: Callable[[], None], module: ModuleType, name: str) -> None:
+    """Make the next call of a module's function run `callback` first."""
+    function = getattr(module, name)
+
+    def call_both() -> None:
+        setattr(module, name, function)
+        callback()
+        function()
+
+    setattr(module, name, call_both)
+
+
 def get_abort_guard() -> AbortAllRanksGuard:
     """Return the exception handler that aborts all MPI ranks when one of them fails. Local.
 
@@ -291,6 +325,12 @@ def _abort_on_node_loss(reason: str) -> None:
         record_failed_nodes(detector.lost_hosts, detector.n_nodes)
     text = f"{reason}: ending all ranks; the run continues from its last checkpoint"
     get_abort_guard().abort_all_ranks(EXIT_PROCESS_LOST, text)
+
+
+def _abort_all_ranks(code: int) -> None:
+    if MPI.Is_finalized():  # MPI_Abort would fail, and replace the exit code with its own
+        os._exit(code)
+    MPI.COMM_WORLD.Abort(code)
 
 
 def _finalize_mpi() -> None:

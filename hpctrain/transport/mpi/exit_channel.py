@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import threading
 import time
 import zlib
 
@@ -31,10 +32,13 @@ class ExitChannel:
         self._end_comm = comm.Dup()
         self._pid = os.getpid()
         self._end_request: MPI.Request | None = None
+        self._has_ended = False
         self._end_code = np.zeros(1, np.int64)
         neighbors = {(comm.rank + offset) % comm.size for offset in (-1, 1)} - {comm.rank}
         self._neighbor_codes = dict.fromkeys(neighbors, 0)
         self._sends: list[MPI.Request] = []
+        self._end_lock = threading.Lock()
+        """Delays MPI_Finalize in another thread while this rank is in `wait_for_end`."""
         # MPI_Finalize begins by deleting this attribute, so a rank whose script calls that
         # function itself still takes part in `wait_for_end`.
         key = MPI.Comm.Create_keyval(delete_fn=self._on_finalize)
@@ -60,15 +64,19 @@ class ExitChannel:
 
     def wait_for_end(self, code: int, timeout_s: float = math.inf) -> bool:
         """Return True if the programs of all ranks end in time, with any code. Collective."""
-        if self._end_request is None:
-            self._end_code[0] = code % 256  # the operating system keeps only the lowest 8 bits
-            self._end_request = self._end_comm.Iallreduce(MPI.IN_PLACE, self._end_code, MPI.MAX)
-        if not _wait(self._end_request, timeout_s):
-            return False
-        # Some MPI libraries warn about messages that are left over.
-        self._receive_codes()
-        MPI.Request.Testall(self._sends)
-        return True
+        with self._end_lock:
+            if self._has_ended:
+                return True
+            if self._end_request is None:
+                self._end_code[0] = code % 256  # the operating system keeps only the lowest 8 bits
+                self._end_request = self._end_comm.Iallreduce(MPI.IN_PLACE, self._end_code, MPI.MAX)
+            if not _wait(self._end_request, timeout_s):
+                return False
+            # Some MPI libraries warn about messages that are left over.
+            self._receive_codes()
+            MPI.Request.Testall(self._sends)
+            self._has_ended = True
+            return True
 
     def announce_code(self, code: int) -> None:
         """Tell the two neighboring ranks this rank's exit code; 0 withdraws it. Local.
@@ -91,7 +99,9 @@ class ExitChannel:
                 self._neighbor_codes[rank] = message.recv()
 
     def _on_finalize(self, *_: object) -> None:
-        if self._end_request is None and self.is_open:
+        # If Horovod has initialized MPI, its thread finalizes MPI on every rank as soon as the
+        # first rank exits. The main thread of a slower rank may then still be in `wait_for_end`.
+        if self.is_open:
             self.wait_for_end(0)
 
 
