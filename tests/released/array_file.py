@@ -1,4 +1,4 @@
-"""Writes the data files of the stored runs `0.7.0/arrays` and `0.8.0/netcdf-forecast`."""
+"""Writes the data files of the stored run `0.7.0/arrays`, and of the stored forecasts."""
 
 from __future__ import annotations
 

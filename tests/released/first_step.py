@@ -36,6 +36,8 @@ TOPK_RUNS = {
     "0.7.0/topk-slice-leaders": (4, 1),
     "0.8.0/topk-adam-rule": (2, 1),
     "0.8.0/topk-slice-leaders-sgd": (8, 2),
+    "0.9.0/topk-slice-leaders-adamw": (8, 2),
+    "0.9.0/topk-slice-leaders-sgd": (4, 4),
 }
 """The configured runs with a top-k exchange, and their numbers of ranks in all and per node."""
 TOPK_SCRIPTS = {
@@ -117,9 +119,17 @@ def read_script_recording(folder: Path) -> Recording:
     return recording
 
 
+def recording_release(name: str) -> str:
+    """Return the release that recorded a run's first step: its own, or 0.8.0 for an older run."""
+    release = name.partition("/")[0]
+    major, minor = map(int, release.split(".")[:2])
+    return release if (major, minor) >= (0, 8) else "0.8.0"
+
+
 def assert_same_first_step(actual: Recording, name: str) -> None:
-    """Compare with what 0.8.0 recorded for a run such as "0.6.0/full". New entries are allowed."""
-    expected = torch.load(stored_path(f"0.8.0/first-steps/{name}.pt"), weights_only=True)
+    """Compare with the recording of a run such as "0.6.0/full". New entries are allowed."""
+    path = stored_path(f"{recording_release(name)}/first-steps/{name}.pt")
+    expected = torch.load(path, weights_only=True)
     for moment, tolerance in (("restored", 0), ("stepped", 1e-5)):
         assert expected[moment]
         for key, value in expected[moment].items():

@@ -49,6 +49,8 @@ V070 = RELEASED / "0.7.0"
 V070_EXPECTED = json.loads((V070 / "expected.json").read_text())
 V080 = RELEASED / "0.8.0"
 V080_EXPECTED = json.loads((V080 / "expected.json").read_text())
+V090 = RELEASED / "0.9.0"
+V090_EXPECTED = json.loads((V090 / "expected.json").read_text())
 WITH_REPLICAS = (
     (V030, V030_EXPECTED),
     (V040, V040_EXPECTED),
@@ -56,6 +58,7 @@ WITH_REPLICAS = (
     (V060, V060_EXPECTED),
     (V070, V070_EXPECTED),
     (V080, V080_EXPECTED),
+    (V090, V090_EXPECTED),
 )
 RELEASE_OF = {
     f"{folder.name}/{name}": release
@@ -82,7 +85,7 @@ def array_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     if name == "0.7.0/arrays":
         pytest.importorskip("h5py")
         write_array_file(tmp_path)
-    elif name == "0.8.0/netcdf-forecast":
+    elif name in ("0.8.0/netcdf-forecast", "0.9.0/forecast-history"):
         pytest.importorskip("xarray")
         pytest.importorskip("netCDF4")
         write_netcdf_file(tmp_path)
