@@ -46,7 +46,8 @@ def detect_network_from_nccl_log() -> Iterator[None]:
     if any(name.startswith("NCCL_DEBUG") for name in os.environ):
         yield
         return
-    with tempfile.TemporaryDirectory(prefix="hpctrain-nccl-") as folder:
+    # NCCL keeps its log open, and NFS cannot delete a folder that holds an open file.
+    with tempfile.TemporaryDirectory(prefix="hpctrain-nccl-", ignore_cleanup_errors=True) as folder:
         log = Path(folder) / "log"
         variables = {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT", "NCCL_DEBUG_FILE": str(log)}
         os.environ.update(variables)

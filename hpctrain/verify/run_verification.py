@@ -87,7 +87,8 @@ def verify_script(
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
     for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
         environment.pop(name, None)
-    with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as name:
+    # A rank can outlive a killed launcher, and NFS cannot delete a folder that holds an open file.
+    with tempfile.TemporaryDirectory(prefix="hpctrain-verify-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         launch, launcher_env = local_mpirun_command(ranks)
 

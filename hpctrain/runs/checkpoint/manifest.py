@@ -23,6 +23,7 @@ import logging
 import re
 import shutil
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from stat import S_ISDIR, S_ISREG
@@ -280,7 +281,9 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
         old = final.with_name(f"{final.name}.old-{attempt}")
         final.rename(old)
         temporary.rename(final)
-        _delete_checkpoint(old, attempt)
+        # On NFS this fails while a reader has a file open. The next job removes what is left.
+        with suppress(OSError):
+            _delete_checkpoint(old, attempt)
     else:
         temporary.rename(final)
     fsync_folder(final.parent)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import tempfile
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from hpctrain.transport.threads import run_threads
 from tests.support import fake_gpu_nccl
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.nfs import delete_like_nfs
 
 
 @pytest.fixture
@@ -72,6 +75,18 @@ def test_the_network_that_nccl_uses_between_nodes_is_reported(
     first, _ = run_threads(2, rank_program, node_of=node_of)
     assert first == f"chosen by nccl (torch.distributed){suffix}"
     assert os.environ == before
+
+
+def test_the_network_is_detected_while_nccl_keeps_its_log_open_on_nfs(tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(nccl_network, "_network", "")
+    for name in [name for name in os.environ if name.startswith("NCCL_DEBUG")]:
+        monkeypatch.delenv(name)
+    delete_like_nfs(monkeypatch)
+    with ExitStack() as open_files, nccl_network.detect_network_from_nccl_log():
+        log = open_files.enter_context(open(os.environ["NCCL_DEBUG_FILE"], "w"))
+        print("n0:7:7 [0] NCCL INFO Using network IB", file=log, flush=True)
+    assert nccl_network.get_nccl_network_name() == "IB"
 
 
 def test_starting_an_allreduce_does_not_block_on_a_busy_rank(gpu):
