@@ -73,6 +73,8 @@ share_all_cores() { # divide the physical cores of the smallest node among its r
     fi
     SLURM_CPUS_PER_TASK=$((threads * cpus_per_core))  # not exported: a follow-up job counts again
 }
+# A job that is submitted from inside another job inherits this variable, and SLURM sets it to 1.
+[ "${SLURM_CPUS_PER_TASK-}" != 1 ] || unset SLURM_CPUS_PER_TASK
 threads=${SLURM_CPUS_PER_TASK:-1}
 [ -n "${SLURM_CPUS_PER_TASK-}${SLURM_HINT-}${SLURM_THREADS_PER_CORE-}" ] || share_all_cores
 : "${SLURM_CPUS_PER_TASK:=1}"

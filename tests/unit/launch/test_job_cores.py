@@ -69,6 +69,7 @@ def run_on_whole_nodes(fakes, allocated, sinfo, per_task=""):
         pytest.param("128,9", "128 2 64\n9 1 9", "", (4, 4), id="unequal nodes"),
         pytest.param("2(x2)", "2 1 1", "", (1, 1), id="more ranks than cores"),
         pytest.param("64(x2)", "64 2 32", "3", (3, 3), id="sbatch -c 3"),
+        pytest.param("64(x2)", "64 2 32", "1", (32, 32), id="submitted inside a job"),
         pytest.param("64(x2)", "", "", (32, 32), id="no answer"),
     ],
 )
