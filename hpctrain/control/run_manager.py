@@ -396,6 +396,9 @@ class RunManager:
     def wait_for_checkpoint(self, position: TrainingProgress) -> None:
         """Wait until the checkpoint that is being written, if any, is on disk. Collective."""
         outcome = self.checkpointer.wait_for_save(partial(self._comm.allreduce, op="max"))
+        # A launch refuses a run that has logged a checkpoint and has none.
+        if outcome and outcome.ok and self.checkpointer.is_withheld:
+            return
         self.logger.log_checkpoint(position, outcome)
 
     def save_final_checkpoint(

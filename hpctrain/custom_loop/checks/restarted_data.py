@@ -61,7 +61,7 @@ class RestartedDataCheck:
         self._start = _JobStart(0, [], [])
         self._samples: list[list[AsyncHostCopy]] = []
         self._n_steps = 0
-        self._patch = manager.lock.exit_stack.enter_context(ExitStack())
+        self._patch = manager.exit_stack.enter_context(ExitStack())
 
     def on_batch(self, loader: object) -> None:
         """Await an iteration's inputs, unless a tracked loader provides them."""

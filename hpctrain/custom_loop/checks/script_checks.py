@@ -23,7 +23,7 @@ class ScriptChecks(LoopListener):
         self._position = manager.position
         self._warn = manager.warnings.warn
         self.untracked = UnsavedStateChecker(state, manager.warnings)
-        manager.lock.exit_stack.callback(self.untracked.close)
+        manager.exit_stack.callback(self.untracked.close)
         self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
         held = [*state.objects.values(), *state.optimizers]
         self._carried = CarriedNumbersCheck(held, state.loaders.values(), self._warn)

@@ -24,6 +24,7 @@ def world_communicator() -> Communicator:
     Raises:
         UsageError: torchrun started the processes, so each would be an MPI world of size 1.
     """
+    from hpctrain.custom_loop.core.finalization import get_finalization
     from hpctrain.transport import mpi
 
     if detect_torch_launcher() == "torchrun" and os.environ["WORLD_SIZE"] != "1":
@@ -31,7 +32,9 @@ def world_communicator() -> Communicator:
             "torchrun has started this script, but hpctrain connects its ranks with MPI: each "
             f"would be alone. Start it with {format_launch_command(os.environ['WORLD_SIZE'])}"
         )
-    return mpi.start()
+    world = mpi.start()
+    get_finalization()  # a script may fail and finalize MPI before it begins to train
+    return world
 
 
 def format_launch_command(ranks: int | str) -> str:

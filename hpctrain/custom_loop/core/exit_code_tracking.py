@@ -61,16 +61,16 @@ def record_system_exit() -> None:
         if issubclass(type(obj), SystemExit):
             trace = obj.__traceback__  # None before Python 3.12 while it propagates
             if trace is None or trace.tb_frame is frame:
-                _attach_exit_code_recorder(obj)
+                attach_exit_code_recorder(obj)
 
 
 def _exit_and_record(code: object = None) -> NoReturn:
     """Raise `SystemExit` like `sys.exit`, and record its code."""
     # No local variable may hold the exception: with its traceback that would be a cycle.
-    raise _attach_exit_code_recorder(SystemExit() if code is None else SystemExit(code))
+    raise attach_exit_code_recorder(SystemExit() if code is None else SystemExit(code))
 
 
-def _attach_exit_code_recorder(error: SystemExit) -> SystemExit:
+def attach_exit_code_recorder(error: SystemExit) -> SystemExit:
     """Make a `SystemExit` of the main thread record its exit code for atexit handlers.
 
     Returns the same exception.

@@ -16,6 +16,7 @@ from torch import nn
 
 from hpctrain.custom_loop.core import collectives, exit_code_tracking
 from hpctrain.custom_loop.core.dist_info import world_communicator
+from hpctrain.custom_loop.core.finalization import get_finalization
 from hpctrain.custom_loop.core.method_arguments import check_no_ddp_methods, separate_saved_objects
 from hpctrain.custom_loop.core.watchdog import SyncPoint, TrainingLoopWatchdog
 from hpctrain.custom_loop.handles.methods_line import confirm_methods, describe_rules
@@ -25,9 +26,17 @@ from hpctrain.custom_loop.model.checkpointed_model import (
     unwrap_model,
 )
 from hpctrain.custom_loop.model.step_observer import StepObserver
+from hpctrain.custom_loop.resume.script_completion import remove_markers_after_success
 from hpctrain.custom_loop.updates.counter import call_after_updates
 from hpctrain.custom_loop.updates.hooks import Stage
-from hpctrain.errors import EXIT_COMPLETE, EXIT_USAGE, HpctrainError, UsageError, warn_user
+from hpctrain.errors import (
+    EXIT_COMPLETE,
+    EXIT_INTERNAL,
+    EXIT_USAGE,
+    HpctrainError,
+    UsageError,
+    warn_user,
+)
 from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
@@ -46,6 +55,7 @@ if TYPE_CHECKING:
     from hpctrain.custom_loop.batch_size.arguments import LrScaling
     from hpctrain.custom_loop.resume.resume_manager import ResumeManager
     from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
+    from hpctrain.custom_loop.resume.withheld_run import WithheldRun
     from hpctrain.runs.run_folder import RunFolder
     from hpctrain.state import Stateful
 
@@ -64,7 +74,7 @@ class LoopHandle:
     your script must do that itself, for example with DDP.
 
     To end the training, call the handle's `join` method. If you do not call `join`, hpctrain ends
-    the training when the script exits or leaves a `with handle:` block.
+    the training when the script exits, leaves a `with handle:` block, or finalizes MPI.
 
     Args:
         comm: The communicator, from `communicator_or_world`.
@@ -621,6 +631,7 @@ class SharedTrainingServices:
         self.abort_guard: AbortAllRanksGuard | None = None
         """Aborts all ranks after a failure; None unless the communicator is the MPI world."""
         self._watchdog: TrainingLoopWatchdog | None = None
+        self._withheld_run: WithheldRun | None = None
 
     def get_or_start_watchdog(self, comm: Communicator) -> TrainingLoopWatchdog:
         """Return the watchdog that detects hung ranks, starting it on the first call.
@@ -648,10 +659,31 @@ class SharedTrainingServices:
         for handle in self.handles:
             handle.equalize_replicas()
 
-    def join_handles(self) -> None:
-        """End the training of all open handles. Collective."""
+    def join_before_finalize(self) -> bool:
+        """End the training of all open handles, while the exit code is unknown. Collective.
+
+        Returns:
+            True if a final checkpoint is withheld until `end_withheld_run`.
+        """
+        if self.resume_manager:
+            self.resume_manager.withhold_final_checkpoint()
         for handle in list(self.handles):
-            handle.join()
+            handle._finish_training()
+        return self._withheld_run is not None
+
+    def complete_at_exit(self) -> None:
+        """Publish a withheld checkpoint, unless this rank exits with an error. Local.
+
+        If another rank does, `revoke_completion` has ended the run before.
+        """
+        self.end_withheld_run(exit_code_tracking.recorded_exit_code())
+        remove_markers_after_success()  # the training may have ended in an atexit handler
+
+    def end_withheld_run(self, code: int) -> None:
+        """End the run whose final checkpoint is withheld, if any, with an exit code. Local."""
+        if self._withheld_run:
+            self._withheld_run.end(code)
+            self._withheld_run = None
 
     def shutdown(self, code: int) -> None:
         """Stop checkpointing, if it was enabled, and the watchdog that detects hung ranks.
@@ -664,7 +696,7 @@ class SharedTrainingServices:
         if self.resume_manager:
             if self.resume_manager.measurement:
                 self.resume_manager.measurement.close(collective=not code)
-            self.resume_manager.log_exit_and_unlock(code)
+            self._withheld_run = self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None
         if self._watchdog:
             if code:
@@ -682,6 +714,7 @@ class SharedTrainingServices:
 
     def revoke_completion(self, code: int) -> None:
         """Mark the latest training as failed, because a rank exits with `code` after it. Local."""
+        self.end_withheld_run(code)
         if self.last_folder:
             self.last_folder.revoke_completion(code)
 
@@ -690,6 +723,7 @@ class SharedTrainingServices:
 
         Does nothing unless checkpointing is enabled.
         """
+        self.end_withheld_run(code or EXIT_INTERNAL)
         if self.resume_manager:
             self.resume_manager.record_abort(code)
 
@@ -722,7 +756,9 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
         context.abort_guard.on_peer_failure = context.revoke_completion
         excuse_hidden_errors(context.abort_guard.begin_clean_exit)
         atexit.register(context.log_exit_after_join)
-        mpi.call_before_finalize(context.join_handles)  # they could not be joined at exit
+        finalization = get_finalization()
+        finalization.intercept(mpi.find_finalizing_functions())  # Horovod may have started later
+        finalization.training = context
     return comm
 
 
@@ -731,9 +767,10 @@ def finish_previous_training(comm: Communicator | None) -> Communicator:
 
     A `join()` that is called while an exception is being handled does not write the final
     checkpoint yet. The script is now starting another training, so it has caught that exception,
-    and the checkpoint is written here. Collective.
+    and the checkpoint is written here. A withheld checkpoint is published likewise. Collective.
     """
     comm = communicator_or_world(comm)
+    get_training_services(comm).end_withheld_run(EXIT_COMPLETE)
     for handle in [handle for handle in get_training_services(comm).handles if handle._is_joined]:
         handle._finish_training()
     return comm

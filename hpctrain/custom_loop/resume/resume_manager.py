@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 
+from hpctrain.clock import ProgressSnapshot
 from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.core import exit_code_tracking
@@ -43,6 +44,7 @@ from hpctrain.custom_loop.resume.run_reporter import RunReporter
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.custom_loop.resume.stop_coordinator import StopCoordinator
+from hpctrain.custom_loop.resume.withheld_run import WithheldRun
 from hpctrain.custom_loop.updates.hooks import Event, Stage
 from hpctrain.errors import EXIT_STOPPED, HpctrainError, warn_user
 from hpctrain.runs import environment_info
@@ -166,7 +168,8 @@ class ResumeManager:
         comm = self._comm
         folder = lock.run.folder.path
         self.lock = lock
-        self._exit_stack = stack = lock.exit_stack
+        self.exit_stack = stack = lock.exit_stack.enter_context(ExitStack())
+        """Removes the run's hooks and closes its files, but does not release the lock."""
         self._run_manager = RunManager(comm, lock.run, config, walltime_s, stack, self._watchdog)
         mark = self._run_manager.activities.mark
         self._run_manager.profiler.after_pause = lambda: mark("outside_steps", self.position.step)
@@ -210,20 +213,20 @@ class ResumeManager:
                 synchronizer.rules.guard.add_optimizer(optimizer)
         listener = {Event.ANY_OPTIMIZER_STEPPED: self._on_optimizer_step}
         for model in state.models:  # all of them, since the script may join one before the others
-            self._exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
-        self.checkpoints.watch_loaders(self._exit_stack)
+            self.exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
+        self.checkpoints.watch_loaders(self.exit_stack)
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
-            self._exit_stack.callback(loader.set_batch_callback, None)
+            self.exit_stack.callback(loader.set_batch_callback, None)
             loader.on_passes_skipped = partial(self._reach, Place.SKIPPED_LOOP)
-            self._exit_stack.callback(setattr, loader, "on_passes_skipped", None)
+            self.exit_stack.callback(setattr, loader, "on_passes_skipped", None)
         for name, wrapper in state.loader_wrappers.items():
-            self._exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
+            self.exit_stack.callback(add_first_batch(wrapper, self.loaders[name]))
         activities = self._run_manager.activities
         activities.end_loading(state.gpu)
         self._timer = LoopTimer(activities, self.position)
         if self._comm.rank == 0:
-            self._timer.watch_script(self._exit_stack)
+            self._timer.watch_script(self.exit_stack)
 
     def resumable_range(self, start: int, end: int, *, stops: bool) -> Iterator[int]:
         """Like `range` for epochs or steps, but skip those done before a resume. Collective.
@@ -477,13 +480,18 @@ class ResumeManager:
         self._watchdog.close()
         raise SystemExit(EXIT_STOPPED)
 
-    def log_exit_and_unlock(self, code: int) -> None:
+    def withhold_final_checkpoint(self) -> None:
+        """Keep a checkpoint that `join` writes from counting before the script's exit. Local."""
+        self._run_manager.checkpointer.withholds_saves = True
+
+    def log_exit_and_unlock(self, code: int) -> WithheldRun | None:
         """Write the job's exit status to the output directory, and release its lock. Local.
 
-        Later calls do nothing.
+        If the final checkpoint is withheld, both are left to the returned object. Later calls do
+        nothing.
         """
         if self.reporter.has_ended:
-            return
+            return None
         self.reporter.has_ended = True
         if self._comm.rank == 0 and not self._comm.is_simulated:
             self._record_script_progress(code)
@@ -493,8 +501,15 @@ class ResumeManager:
             account = self._run_manager.close_account(self.position.step, None)
             if account and self._has_warmed_up:  # not for a complete run that was started again
                 warn_user("\n".join(account))
+        checkpointer = self._run_manager.checkpointer
+        if checkpointer.is_withheld and not code:
+            position = self.position
+            progress = ProgressSnapshot(position.step, position.samples, position.epoch)
+            self.exit_stack.close()
+            return WithheldRun(self._comm.rank, self.lock, checkpointer, progress)
         self._run_manager.logger.log_exit(self.position, code)
-        self._exit_stack.close()
+        self.lock.exit_stack.close()
+        return None
 
     def _record_script_progress(self, code: int) -> None:
         """Record whether other trainings may follow this one, before it counts as complete."""

@@ -33,7 +33,7 @@ def mark_until_exit(folder: Path) -> None:
     except OSError as error:
         raise make_write_error(folder, error) from None
     _markers.append(marker)
-    atexit.register(_remove_markers_after_success)
+    atexit.register(remove_markers_after_success)
 
 
 def keep_markers() -> None:
@@ -47,7 +47,8 @@ def remove_markers() -> None:
         _markers.pop().unlink(missing_ok=True)
 
 
-def _remove_markers_after_success() -> None:
+def remove_markers_after_success() -> None:
+    """At exit, record that no training remains, unless the script has failed."""
     has_raised = hasattr(sys, "last_value")  # Python sets it after an uncaught exception
     if not has_raised and not recorded_exit_code():
         remove_markers()

@@ -122,6 +122,10 @@ class Checkpointer:
         """True if training continues after inf or NaN, for example because a diverged model replica
         is reset to the best one (the leader).
         """
+        self.withholds_saves = False
+        """True if new checkpoints keep their temporary name until `publish_checkpoint`."""
+        self.is_withheld = False
+        """True if the latest checkpoint was started with `withholds_saves`."""
         self._diverged = False
         self._diverged_key: str | None = None
         self._refused = frozenset(refused)
@@ -225,6 +229,7 @@ class Checkpointer:
         self._started_s = time.monotonic() if started_s is None else started_s
         snapshot = self._snapshot_memory.take_snapshot(step, parts, version)
         self._step = step
+        self.is_withheld = self.withholds_saves
         self._bytes = snapshot.nbytes
         self._n_started += 1
         self._overdue = False
@@ -364,8 +369,8 @@ class Checkpointer:
     def _commit_checkpoint(self) -> None:
         """Finalize a checkpoint on rank 0, after all ranks have written their files.
 
-        This checks the file sizes, writes the manifest, renames the temporary folder to its final
-        name and deletes old checkpoints.
+        This checks the file sizes, writes the manifest, and publishes the checkpoint unless it is
+        withheld.
         """
         files: dict[str, Any] = {}
         for rank in range(self.size):
@@ -378,6 +383,15 @@ class Checkpointer:
             if size_bytes != expected["bytes"]:
                 raise OSError(f"{name} has {size_bytes} bytes; {expected['bytes']} were written")
         manifest.write_manifest(self._temp_folder, self._step, self.size, files)
+        if not self.is_withheld:
+            self.publish_checkpoint()
+
+    def publish_checkpoint(self) -> None:
+        """Give the latest checkpoint its final name, and delete old checkpoints. Rank 0 only.
+
+        Raises:
+            OSError: The rename fails, or another job has taken the run over.
+        """
         self.before_change()
         manifest.finalize_checkpoint_folder(self._temp_folder, self._step, self.attempt)
         try:

@@ -43,7 +43,9 @@ from hpctrain.transport.topology import Topology
 
 __all__ = [
     "MPI",
+    "call_after_all_ranks_end",
     "call_before_finalize",
+    "find_finalizing_functions",
     "free_previous_communicators",
     "get_abort_guard",
     "get_mpi_info",
@@ -68,6 +70,7 @@ class _MpiState:
     comm: MPI.Intracomm | None = None
     """The mpi4py communicator behind `world`."""
     has_trained = False
+    after_end: Callable[[], None] = lambda: None
 
 
 def start() -> MpiCommunicator:
@@ -114,6 +117,7 @@ def start() -> MpiCommunicator:
     report_crashes()
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
     # These run in reverse order, and before `_finalize_mpi`, which was registered earlier.
+    atexit.register(lambda: _MpiState.after_end())
     atexit.register(_MpiState.guard.wait_for_others_at_exit)
     atexit.register(_MpiState.heartbeat.close)
     atexit.register(stop_all_watchdogs)
@@ -218,16 +222,23 @@ def free_previous_communicators() -> None:
     _MpiState.has_trained = True
 
 
-def call_before_finalize(callback: Callable[[], None]) -> None:
-    """Run `callback` before the script's own call of `MPI.Finalize` or `hvd.shutdown`. Local.
+def find_finalizing_functions() -> list[tuple[ModuleType, str]]:
+    """Return the module and name of each function with which the script can finalize MPI. Local.
 
-    The latter finalizes MPI only if `hvd.init` has initialized it.
+    `hvd.shutdown` finalizes MPI only if `hvd.init` has initialized it.
     """
-    _prepend_once(callback, MPI, "Finalize")
+    functions: list[tuple[ModuleType, str]] = [(MPI, "Finalize")]
     hvd = sys.modules.get("horovod.torch")
     was_started_by_script = _MpiState.allreduce == _UNKNOWN_ALLREDUCE
     if was_started_by_script and hvd is not None and hvd.is_initialized():
-        _prepend_once(callback, hvd, "shutdown")
+        functions.append((hvd, "shutdown"))
+    return functions
+
+
+def call_before_finalize(callback: Callable[[], None]) -> None:
+    """Run `callback` before the script's own call of `MPI.Finalize` or `hvd.shutdown`. Local."""
+    for module, name in find_finalizing_functions():
+        _prepend_once(callback, module, name)
 
 
 def _prepend_once(callback: Callable[[], None], module: ModuleType, name: str) -> None:
@@ -240,6 +251,11 @@ def _prepend_once(callback: Callable[[], None], module: ModuleType, name: str) -
         function()
 
     setattr(module, name, call_both)
+
+
+def call_after_all_ranks_end(callback: Callable[[], None]) -> None:
+    """Run `callback` at exit, once this rank has waited for the others. Local."""
+    _MpiState.after_end = callback
 
 
 def get_abort_guard() -> AbortAllRanksGuard:
