@@ -58,7 +58,7 @@ def check_configured_runs(bench: GpuBenchmark) -> None:
     """Compare the GPU's and the CPU's loss for each configuration in `CASES`."""
     with tempfile.TemporaryDirectory() as folder:
         for name, losses in bench.run_json_job(2, "benchmarks.gpu.correctness", folder):
-            _record_comparison(bench, f"2 ranks, {name}", losses)
+            record_comparison(bench, f"2 ranks, {name}", losses)
 
 
 def check_custom_loops(bench: GpuBenchmark) -> None:
@@ -66,12 +66,15 @@ def check_custom_loops(bench: GpuBenchmark) -> None:
     ranks = min(2, bench.n_gpus)
     with tempfile.TemporaryDirectory() as folder:
         for name, losses in bench.run_json_job(ranks, "benchmarks.gpu.custom_loop", folder):
-            _record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
+            record_comparison(bench, f"{ranks} ranks, {name}, stopped and resumed", losses)
 
 
-def _record_comparison(bench: GpuBenchmark, name: str, losses: Sequence[float]) -> None:
+def record_comparison(
+    bench: GpuBenchmark, name: str, losses: Sequence[float], tolerance: float = LOSS_TOLERANCE
+) -> None:
+    """Record whether the losses on the CPU, on the device and after any resume agree."""
     cpu, device, *resumed = losses
-    good = all(abs(device - loss) < LOSS_TOLERANCE for loss in (cpu, *resumed))
+    good = all(abs(device - loss) < tolerance for loss in (cpu, *resumed))
     text = f"{'ok' if good else 'WRONG'}: {device:.4f}, CPU {cpu:.4f}"
     for loss in resumed:
         text += ", resumed " + ("bitwise" if loss == device else f"to {abs(loss - device):.1e}")
