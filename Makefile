@@ -56,9 +56,10 @@ demo: ## Train the built-in run, a CNN on handwritten digits, with 2 ranks
 
 test: setup ## Run the fast tests: unit, 2 ranks, and the four methods (ARGS=--shuffle=SEED for another order)
 	@start=$$SECONDS; \
+	  skips=$$(mktemp); trap 'rm -f "$$skips"' EXIT; export HPCTRAIN_HOROVOD_SKIPS=$$skips; \
 	  $(MAKE) unit ranks MARKERS="not slow and not frameworks" FILES=--skip-slow-files SIZES=2 --jobs=1; \
 	  $(MAKE) ranks SIZES=4 RANK_TESTS=$(FOUR_METHODS); \
-	  echo "make test: all passed in $$((SECONDS - start)) s"
+	  $(BIN)/python -m tests.support.needs "$$skips" $$((SECONDS - start))
 
 test-slow: setup ## Run CI's other tests of these two folders, ranks also with 1, 3 and 4 ranks
 	@$(MAKE) unit ranks MARKERS="slow and not frameworks" SIZES=2 --jobs=1

@@ -24,7 +24,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.support import isolation, leaks, stored_runs
+from tests.support import isolation, leaks, needs, stored_runs
 
 pytest_plugins = ["tests.support.tiers", "tests.warm_start.plugin"]
 
@@ -50,6 +50,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_terminal_summary(terminalreporter, config: pytest.Config) -> None:
+    needs.record_horovod_skips(config, terminalreporter.stats.get("skipped", []))
     if config.option.durations is not None:
         print_time_by_file(terminalreporter)
     if (seed := config.getoption("shuffle", None)) is not None:

@@ -285,11 +285,11 @@ def test_horovod_is_refused_without_mpi_thread_multiple(comm: Communicator, monk
         add_process_sets(comm, (0, 0, 1), 60.0)
 
 
+@needs_horovod
 @pytest.mark.ranks(2)
 def test_a_horovod_for_another_mpi_is_refused_and_auto_takes_mpi(
     comm: Communicator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pytest.importorskip("horovod.torch")
     other = "MPICH" if "Open MPI" in MPI.Get_library_version() else "Open MPI"
     monkeypatch.setattr(MPI, "Get_library_version", lambda: other)
     with pytest.raises(BackendError, match=r"built for another MPI.*hpctrain horovod"):
