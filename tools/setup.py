@@ -32,7 +32,7 @@ from hpctrain.launch.install.command_runner import (  # noqa: E402
     CommandRunner,
     SetupError,
     Stopwatch,
-    check_cxx17_compiler,
+    check_cxx_compiler,
     clean_build_environment,
     exit_on_signals,
     hold_file_lock,
@@ -44,9 +44,7 @@ VENV = ROOT / ".venv"
 BIN = VENV / "bin"
 LOCK = TOOLS / "lock"
 STAMPS = "hpctrain-setup.json"
-HOROVOD_SOURCES = [
-    ROOT / "hpctrain/launch/install" / name for name in ("horovod_build.py", "horovod-build.txt")
-]
+HOROVOD_SOURCES = sorted((ROOT / "hpctrain/launch/install").glob("horovod*"))
 NO_HOROVOD = "no horovod"
 """Key of the stamp that records why Horovod is missing; tests/support/needs.py reads it."""
 CHECKOUT = "checkout"
@@ -248,7 +246,7 @@ def run_stages(
     """Run those of the requested setup stages that are not up to date."""
     clock = Stopwatch()
     env = clean_build_environment(BIN)
-    check_cxx17_compiler(env)
+    check_cxx_compiler(env)
     if site:
         mpi_detection.query_mpicxx_mpi_version(site.mpicxx, env)
     for old in ROOT.glob(".venv.old-*"):

@@ -7,6 +7,7 @@ import fcntl
 import hashlib
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -21,6 +22,10 @@ from hpctrain.errors import BackendError
 _SHOWN_OUTPUT_LINES = 25
 PROBE_TIMEOUT_S = 300.0
 """Time that a small probe may take to compile or to start, also on a slow file system."""
+CHOOSE_COMPILER = (
+    "To choose another compiler, load its module (for example: module load gcc), or name it: "
+    "export CXX=/path/to/g++"
+)
 
 
 class SetupError(BackendError):
@@ -94,6 +99,11 @@ KNOWN_FAILURES = (
         ("Could NOT find CUDAToolkit",),
         "Horovod is to be built for GPUs (HOROVOD_GPU...), and cmake finds no whole CUDA toolkit.\n"
         "Load the site's CUDA module; or unset these variables, and it is built for host memory.",
+    ),
+    (
+        ("version `GLIBCXX_", "version `CXXABI_"),
+        "The compiler is newer than the C++ library that Python loads. Keep the compiler's module\n"
+        "loaded, or add the folder of its libstdc++.so.6 to LD_LIBRARY_PATH, also in jobs.",
     ),
     (
         ("Python.h: No such file", "Could NOT find Python"),
@@ -282,28 +292,36 @@ def find_executable(names: Sequence[str], search_path: str) -> str | None:
     return next(filter(None, (shutil.which(name, path=search_path) for name in names)), None)
 
 
-def check_cxx17_compiler(env: Mapping[str, str]) -> None:
-    """Check that a C++17 compiler is available by compiling a small program.
+def check_cxx_compiler(env: Mapping[str, str], standard: int = 17) -> str:
+    """Check that the C++ compiler knows this standard, and return its path with its version.
 
     Raises:
         SetupError: there is no compiler, or it is too old.
     """
-    names = [env["CXX"]] if env.get("CXX") else ["c++", "g++", "clang++"]
+    # As for cmake, CXX may hold options after the program.
+    command = shlex.split(env.get("CXX", ""))
+    names = command[:1] or ["c++", "g++", "clang++"]
     compiler = find_executable(names, env["PATH"])
-    advice = (
-        "Horovod is compiled from source and needs one: install g++ (package g++ or gcc-c++), or\n"
-        "load the site's compiler module (for example: module load gcc), or name one:\n"
-        "export CXX=/path/to/g++"
-    )
     if compiler is None:
-        raise SetupError(f"no C++ compiler found (tried: {', '.join(names)}).\n{advice}")
+        raise SetupError(
+            f"no C++ compiler found (tried: {', '.join(names)}). Horovod is compiled from source\n"
+            f"and needs one: install g++ (package g++ or gcc-c++).\n{CHOOSE_COMPILER}"
+        )
+    command = [compiler, *command[1:]]
+    version, _, _ = run_short_command([*command, "--version"], env).stdout.partition("\n")
+    description = f"{compiler} ({version})" if version else compiler
+
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         source = Path(folder, "probe.cpp")
         source.write_text("#include <optional>\nint main() { return *std::optional<int>(0); }\n")
-        program = source.with_suffix("")
-        result = run_short_command([compiler, "-std=c++17", source, "-o", program], env)
+        arguments = [f"-std=c++{standard}", str(source), "-o", str(source.with_suffix(""))]
+        result = run_short_command([*command, *arguments], env)
     if result.returncode != 0:
-        raise SetupError(f"{compiler} does not compile C++17:\n{result.stderr.strip()}\n{advice}")
+        raise SetupError(
+            f"{description} does not compile C++{standard}:\n{result.stderr.strip()}\n"
+            f"{CHOOSE_COMPILER}"
+        )
+    return description
 
 
 class Stopwatch:

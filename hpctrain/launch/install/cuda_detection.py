@@ -18,6 +18,8 @@ from hpctrain.launch.install.command_runner import print_progress, run_short_com
 
 CUDA_HOME_VARS = ("HOROVOD_CUDA_HOME", "CUDA_HOME", "CUDA_PATH")
 """Environment variables that can point to a CUDA toolkit, the most specific first."""
+NCCL_LIBRARY = "libnccl.so.2"
+"""NCCL's wheel has only this file, and not the link libnccl.so that `-lnccl` looks for."""
 NCCL_BUILD_ENV = {
     "HOROVOD_GPU": "CUDA",
     "HOROVOD_GPU_OPERATIONS": "NCCL",
@@ -73,7 +75,7 @@ def find_cuda_toolkit(cuda: str, env: Mapping[str, str]) -> tuple[str, str]:
     with tempfile.TemporaryDirectory(prefix="hpctrain-setup-") as folder:
         Path(folder, "probe.cu").write_text(PROBE_SOURCE.format(major=cuda.split(".")[0]))
         for runtime in ("shared", "static"):
-            command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", "-lnccl"]
+            command = [nvcc, "-v", f"-cudart={runtime}", *folders, "probe.cu", f"-l:{NCCL_LIBRARY}"]
             result = run_short_command(command, env, folder)
             if result.returncode != 0:
                 return "", command_runner.find_error_line(result.stderr)

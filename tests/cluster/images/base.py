@@ -22,12 +22,13 @@ from pathlib import Path
 from tests.cluster.images.install import InstallError, mirror, run
 
 RELEASE = "bookworm"
+"""The release of Debian that the definition files name."""
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 LEFT_OUT = ("dev/", "proc/", "sys/", "var/cache/apt/", "var/lib/apt/lists/", "var/log/")
 """Folders whose contents no image needs; the folders themselves stay."""
 
 
-def make_base(archive: Path) -> None:
+def make_base(archive: Path, release: str = RELEASE) -> None:
     """Write a minimal Debian as a docker-archive, under its final name only when complete.
 
     Raises:
@@ -38,7 +39,7 @@ def make_base(archive: Path) -> None:
     archive.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="hpctrain-base-") as folder:
         tree = Path(folder, "tree")
-        run(["debootstrap", "--variant=minbase", RELEASE, tree, mirror()])
+        run(["debootstrap", "--variant=minbase", release, tree, mirror()])
         layer = Path(folder, "layer.tar")
         _pack(tree, layer)
         shutil.rmtree(tree)

@@ -1,6 +1,7 @@
 """Build the images of containers/ on this machine, each once for everything that goes into it.
 
-    python -m tests.cluster.images.build openmpi        prints the path of the image
+    python -m tests.cluster.images.build openmpi           prints the path of the image
+    python -m tests.cluster.images.build openmpi trixie    the same on another release of Debian
 
 `hpctrain container build --requirements FILE --dry-run` runs from an installed wheel. An ordinary
 user (account.py), who may not be able to read this Python, runs the command that it prints. The
@@ -47,7 +48,7 @@ class Image:
     reused: bool
 
 
-def image(mpi: str) -> Image:
+def image(mpi: str, release: str = RELEASE) -> Image:
     """Build the image of an MPI family, or take it from the cache.
 
     Raises:
@@ -56,9 +57,9 @@ def image(mpi: str) -> Image:
     version = install()
     cache = cache_folder()
     with _locked(cache / "lock"):
-        base = cache / f"{RELEASE}.tar"
+        base = cache / f"{release}.tar"
         if not base.exists():
-            make_base(base)
+            make_base(base, release)
         source = cache / "source"
         install_wheel(source)
         (source / "requirements.txt").write_text(f"{USERS_PACKAGE}\n")
@@ -217,7 +218,7 @@ def _locked(path: Path) -> Iterator[None]:
 
 if __name__ == "__main__":
     try:
-        built = image(sys.argv[1])
+        built = image(*sys.argv[1:])
     except InstallError as error:
         sys.exit(f"images: {error}")
     how = "from the cache, built in" if built.reused else "built in"

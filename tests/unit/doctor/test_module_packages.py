@@ -92,7 +92,7 @@ def test_the_horovod_build_sees_the_packages_on_pythonpath(
     monkeypatch.setattr(mpi_detection, "query_mpicxx_mpi_version", query)
     monkeypatch.setattr(mpi_detection, "query_mpi4py_mpi_version", query)
     monkeypatch.setattr(horovod_build, "find_executable", Mock(return_value="mpicxx"))
-    monkeypatch.setattr(horovod_build, "check_cxx17_compiler", Mock())
+    monkeypatch.setattr(horovod_build, "check_cxx_compiler", Mock())
     # The first command installs cmake, and the second is the first to run Horovod's setup.py.
     spawn = Mock(side_effect=[0, InterruptedError])
     monkeypatch.setattr(horovod_build.CommandRunner, "_spawn_and_wait", spawn)

@@ -174,6 +174,13 @@ def test_the_image_tests_that_all_numba_kernels_compile(file):
     assert all(f"hpctrain.compress.{name}" in test for name in kernels)
 
 
+@pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
+def test_the_final_stage_has_the_verbs_libraries(file):
+    final = stages(file.read_text())[-1].sections
+    assert {"libibverbs1", "ibverbs-providers", "librdmacm1"} <= set(final["post"].split())
+    assert "libibverbs.so.1" in final["test"]
+
+
 def test_the_open_mpi_version_matches_the_lock_file():
     lock = (ROOT / "tools/lock/openmpi.txt").read_text().split("\n")
     assert stages(FILES[0].read_text())[0].arguments["mpi"] in lock

@@ -19,7 +19,7 @@ import setup
 
 from hpctrain.cli.install_horovod import horovod
 from hpctrain.launch.install import command_runner as steps
-from hpctrain.launch.install import cuda_detection, horovod_build, mpi_detection
+from hpctrain.launch.install import cuda_detection, horovod_build, horovod_patches, mpi_detection
 from hpctrain.launch.install.command_runner import SetupError
 from tests.support import needs
 
@@ -133,7 +133,7 @@ def test_the_toolkit_probe_checks_the_cuda_version_of_torch_and_nccl(tmp_path):
     cuda_detection.find_cuda_toolkit("12.8", env | {"HOROVOD_NCCL_HOME": "/opt/nccl"})
     calls = (tmp_path / "seen").read_text()
     assert "CUDART_VERSION / 1000 != 12\n" in calls
-    assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -lnccl" in calls
+    assert "-I/opt/nccl/include -L/opt/nccl/lib probe.cu -l:libnccl.so.2" in calls
 
 
 def test_nvcc_is_not_called_for_cpu_torch_or_an_explicit_gpu_choice(tmp_path):
@@ -154,6 +154,10 @@ def source_tree(folder: Path, standard: str) -> Path:
     torch = folder / "cmake" / "Modules" / "FindPytorch.cmake"
     torch.parent.mkdir(parents=True, exist_ok=True)
     torch.write_text("print((torch.version.cuda is not None) or (torch.version.hip is not None))")
+    torch.with_name("FindNCCL.cmake").write_text('set(NCCL_LIBNAME "nccl")')
+    kernels = folder / "horovod/common/ops/cuda/CMakeLists.txt"
+    kernels.parent.mkdir(parents=True, exist_ok=True)
+    kernels.write_text("set(CMAKE_CUDA_STANDARD 11)")
     return folder
 
 
@@ -161,7 +165,7 @@ def source_tree(folder: Path, standard: str) -> Path:
 @pytest.mark.parametrize("own_mpi", [True, False])
 def test_the_horovod_patch_adapts_cmake_to_the_mpi_and_gpu_choice(tmp_path, own_mpi, gpus):
     source = source_tree(tmp_path, "14")
-    horovod_build.patch_horovod_source(source, own_mpi, gpus)
+    horovod_patches.patch_cmake_files(source, own_mpi, gpus)
     for name in ("CMakeLists.txt", "horovod/torch/CMakeLists.txt"):
         assert "set(CMAKE_CXX_STANDARD 17)" in (source / name).read_text()
     text = (source / "CMakeLists.txt").read_text()
@@ -171,6 +175,9 @@ def test_the_horovod_patch_adapts_cmake_to_the_mpi_and_gpu_choice(tmp_path, own_
     assert ("set(CMAKE_CUDA_COMPILER NOTFOUND)" in text) is not gpus
     torch = (source / "cmake" / "Modules" / "FindPytorch.cmake").read_text()
     assert ("torch.version.cuda" in torch) is gpus
+    kernels = (source / "horovod/common/ops/cuda/CMakeLists.txt").read_text()
+    assert ("CUDA_STANDARD 17" in kernels) is gpus
+    assert ("libnccl.so.2" in (source / "cmake/Modules/FindNCCL.cmake").read_text()) is gpus
 
 
 @pytest.mark.parametrize("standard", [17, 20])
@@ -180,15 +187,15 @@ def test_horovod_is_compiled_with_the_standard_that_torch_demands(tmp_path, stan
     header.write_text(f"#error C++{standard} or later compatible compiler is required\n")
     source, required = (
         source_tree(tmp_path, "14"),
-        horovod_build.required_cxx_standard(tmp_path / "torch"),
+        horovod_patches.required_cxx_standard(tmp_path / "torch"),
     )
-    horovod_build.patch_horovod_source(source, True, False, required)
+    horovod_patches.patch_cmake_files(source, True, False, required)
     assert f"CXX_STANDARD {standard})" in (source / "horovod/torch/CMakeLists.txt").read_text()
 
 
 def test_patch_that_does_not_fit_is_refused(tmp_path):
     with pytest.raises(SetupError, match="0 times instead of once"):
-        horovod_build.patch_horovod_source(source_tree(tmp_path, "20"), venv_mpi=True, gpus=False)
+        horovod_patches.patch_cmake_files(source_tree(tmp_path, "20"), venv_mpi=True, gpus=False)
 
 
 def test_unknown_source_archive_is_refused(tmp_path):
@@ -323,13 +330,48 @@ def test_lock_excludes_a_second_run_and_ends_with_the_process(tmp_path, capsys):
 
 def test_no_compiler_is_reported_with_a_remedy(tmp_path):
     with pytest.raises(SetupError, match=r"no C\+\+ compiler found(.|\n)*install g\+\+"):
-        steps.check_cxx17_compiler({"PATH": str(tmp_path)})
+        steps.check_cxx_compiler({"PATH": str(tmp_path)})
 
 
 def test_old_compiler_is_reported(tmp_path):
     program(tmp_path, "c++", "echo unknown option -std=c++17 >&2; exit 1")
     with pytest.raises(SetupError, match=r"does not compile C\+\+17(.|\n)*unknown option"):
-        steps.check_cxx17_compiler({"PATH": str(tmp_path)})
+        steps.check_cxx_compiler({"PATH": str(tmp_path)})
+
+
+def test_a_compiler_without_the_standard_of_torch_is_named(tmp_path):
+    script = 'case "$*" in *--version) echo g++ 8.5;; *c++20*) exit 1;; esac'
+    compiler = program(tmp_path, "old-g++", script)
+    env = {"PATH": str(tmp_path), "CXX": "old-g++ -O2"}
+    assert steps.check_cxx_compiler(env) == f"{compiler} (g++ 8.5)"
+    with pytest.raises(
+        SetupError, match=r"\(g\+\+ 8.5\) does not compile C\+\+20(.|\n)*export CXX="
+    ):
+        steps.check_cxx_compiler(env, 20)
+
+
+def test_a_failed_build_names_the_compiler_and_how_to_choose_another(tmp_path, monkeypatch):
+    def spawn(self, command, env, stdout, *_):
+        os.write(stdout, b"common.h:1:2: error: no such type\n")
+        return int("wheel" in command)
+
+    monkeypatch.setattr(steps.CommandRunner, "_spawn_and_wait", spawn)
+    monkeypatch.setattr(horovod_build, "extract_source_archive", lambda _, folder: folder)
+    monkeypatch.setattr(horovod_build, "patch_horovod_source", lambda *_: None)
+    compiler = program(tmp_path / "bin", "c++", "echo g++ 99.1")
+    with pytest.raises(SetupError) as caught:
+        horovod_build.build_wheel(
+            tmp_path / "wheel", True, None, {"PATH": str(compiler.parent)}, []
+        )
+    for text in (str(caught.value), caught.value.summary):
+        assert "error: no such type" in text
+        assert f"The compiler was {compiler} (g++ 99.1)" in text
+        assert "export CXX=" in text
+
+
+def test_a_cxx_library_that_is_older_than_the_compiler_gets_advice():
+    error = "ImportError: libstdc++.so.6: version `GLIBCXX_3.4.32' not found"
+    assert "LD_LIBRARY_PATH" in steps.suggest_install_error_fix(error)
 
 
 def test_the_build_environment_drops_pythonpath_and_make_flags(monkeypatch, tmp_path):
