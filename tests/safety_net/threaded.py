@@ -44,6 +44,7 @@ LEADER = {"kind": "leader", "every": 2, "pull": 0.5}
 ORTHOLOCO = {"kind": "ortholoco", "every": 2}
 DIVERSITY = {"kind": "diversity", "batch_global": 20, "batch_max": 576}
 CLIPPED_NESTEROV = BASE["optimiser"] | {"nesterov": True, "weight_decay": 0.01, "clip_norm": 0.2}
+CLIPPED_ADAMW = {"kind": "adamw", "clip_norm": 0.5}
 RULES = ("average", "leader", "elastic", "downpour", "gossip", "fedaware", "qsparse")
 CASES: dict[str, dict[str, Any]] = {
     "dense": {},
@@ -91,6 +92,7 @@ CASES: dict[str, dict[str, Any]] = {
     "topk-warmup": {"exchange": TOPK | {"warmup_steps": 4, "xi_every": 2, "index": "uint32"}},
     "topk-sign": {"exchange": TOPK | {"values": "sign", "kernel": "numpy", "hierarchy": False}},
     "topk-clipped": {"exchange": TOPK, "optimiser": CLIPPED_NESTEROV},
+    "topk-sparse-adamw": {"exchange": TOPK, "optimiser": CLIPPED_ADAMW},
     "leader-drip": {
         "exchange": {"kind": "none"},
         "sync": [LEADER | {"drip": 0.1, "score": "probe", "pull_follows_lr": True}],
@@ -108,6 +110,9 @@ GROUP_CASES: dict[str, dict[str, Any]] = {
         "exchange": {"scope": "node"},
         "sync": [LEADER | {"scope": "group"}, LEADER | {"every": 4}],
     },
+    "groups-topk": GROUPS | CASES["topk-clipped"],
+    "groups-topk-owner": GROUPS | CASES["topk-owner"],
+    "groups-topk-adamw": GROUPS | CASES["topk-sparse-adamw"],
     "groups-full": {
         **GROUPS,
         "exchange": TOPK | {"scope": "group"},
