@@ -31,8 +31,8 @@ Resize = Literal["keep", "sum", "spread", "mean", "reset"]
 keep: the full value stays the same (`replicated` and `shard` only; shards are re-split).
 sum: new rank r gets the sum of the old ranks congruent to r modulo the new world size
      (zeros if there are none), so the sum over ranks is conserved. For `pieces`, the same
-     holds with compression groups in place of ranks.
-spread: every group gets an equal share of the stored sum (`pieces` of compact checkpoints).
+     holds with senders in place of ranks.
+spread: every sender gets an equal share of the stored sum (`pieces` of compact checkpoints).
 mean: every new rank gets the mean over the old ranks, or for `replica` over the old replicas.
 reset: the tensor is omitted from the loaded state, and the component initializes it again.
 """

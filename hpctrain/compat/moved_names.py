@@ -109,6 +109,7 @@ MOVED = {
     "exchange.auto": "exchange.config",
     "exchange.delayed": "exchange.delayed_allreduce",
     "exchange.dense": "exchange.config",
+    "exchange.compression_groups": "exchange.senders",
     "exchange.gather": "exchange.topk.sparse_allgather",
     "exchange.none": "exchange.config",
     "exchange.parts": "exchange.compressed_base",
@@ -232,7 +233,7 @@ MOVED = {
     "exchange.powersgd:PowerSgd": "exchange.config:PowerSgd",
     "exchange.quantize:Quantise": "exchange.config:Quantize",
     "exchange.quantize:QuantiseExchange": "exchange.quantize:QuantizeExchange",
-    "exchange.topk.gradient_shards:N_PHASE_COMMS": "exchange.compression_groups:N_PHASE_COMMS",
+    "exchange.topk.gradient_shards:N_PHASE_COMMS": "exchange.senders:N_PHASE_COMMS",
     "exchange.topk.sparse_allgather:Gather": "exchange.topk.sparse_allgather:SparseAllgather",
     "exchange.topk.sparse_allgather:Sparse": "exchange.topk.sparse_collective:SparseCollective",
     "exchange.topk.sparse_collectives_batched:GpuSparseCollective": (

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.control.build_optimizer import build_optimizer
+from hpctrain.control.build_optimizer import build_optimizer, has_private_gradient
 from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
@@ -92,6 +92,7 @@ def build_exchange_and_optimizer(
         seed=run.seed,
         pool=pool,
         scopes=scopes,
+        has_private_gradient=has_private_gradient(run),
     )
 
     with warn_if_slow("connecting the ranks to exchange gradients"):
@@ -107,7 +108,7 @@ def build_exchange_and_optimizer(
     optimizer = build_optimizer(run, flat, exchange)
     optimizer.distribute_work(replicas.replica_comm)
 
-    replicas = replicas.with_compression_group_counts(comm, exchange.state())
+    replicas = replicas.with_sender_counts(comm, exchange.state())
     return replicas, exchange, optimizer
 
 

@@ -1,4 +1,4 @@
-"""Builds a configured run's optimizer, and chooses the route by which its gradients reach it."""
+"""Builds a configured run's optimizer to fit the route by which its gradients arrive."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.config import Auto, Dense, Topk
@@ -20,32 +20,32 @@ if TYPE_CHECKING:
     from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
 
-def build_optimizer(run: Run, flat: FlatModel, exchange: Exchange) -> Optimizer | NoOpOptimizer:
-    """Build the optimizer that follows the exchange, and spare a CPU the flat gradient's passes.
+def has_private_gradient(run: Run) -> bool:
+    """Return `ExchangeContext.has_private_gradient` for a configured run.
 
-    The types are compared exactly, because a user's subclass may read the flat gradient.
+    The types are compared exactly, because a user's subclass may read the flat gradient. So may a
+    regularizer. Only a run with sync rules continues after a skipped step.
     """
-    # A regularizer may read the flat gradient at any time.
-    may_bypass = flat.device.type == "cpu" and not run.regulariser
-    topk = _as_builtin_topk(run, exchange)
-    is_only_reader = may_bypass and not run.sync and "epoch" not in run.batch.needs
-    config = run.optimiser
+    has_other_readers = run.regulariser or run.sync or "epoch" in run.batch.needs
+    return type(run.exchange) in (Topk, Auto) and not has_other_readers
 
+
+def build_optimizer(run: Run, flat: FlatModel, exchange: Exchange) -> Optimizer | NoOpOptimizer:
+    """Build the optimizer that follows the exchange, and spare a CPU the flat gradient's passes."""
+    topk = _as_builtin_topk(run, exchange)
     optimizer: Optimizer | NoOpOptimizer
-    needs_dense_sum = not is_only_reader
     if exchange.gives == "update":  # the exchange updates the parameters itself
         optimizer = NoOpOptimizer()
-    elif topk and topk.selects and is_only_reader and type(config) is AdamW and not config.group:
-        optimizer = _build_sparse_adamw(config, flat, topk)
+    elif topk and topk.route.target == "entries":
+        optimizer = _build_sparse_adamw(cast("AdamW", run.optimiser), flat, topk)
     else:
         optimizer = _build_dense_optimizer(run, flat, exchange)
-        needs_dense_sum = True
 
     # These exchanges have hooks that take each gradient as soon as it is complete.
     has_hooks = topk is not None or (type(run.exchange) in (Dense, Auto) and exchange.starts_early)
-    if may_bypass and has_hooks:
-        stay_outside = topk is not None and topk.can_borrow and not needs_dense_sum
-        gradients = AutogradGradients(flat.parameters, flat.slices, stay_outside=stay_outside)
+    if has_hooks and flat.device.type == "cpu" and not run.regulariser:
+        is_read_there = topk is not None and topk.route.source == "autograd"
+        gradients = AutogradGradients(flat.parameters, flat.slices, copies=not is_read_there)
         if gradients.parameters:
             flat.autograd_gradients = gradients
     return optimizer
@@ -63,8 +63,6 @@ def _build_sparse_adamw(config: AdamW, flat: FlatModel, exchange: TopkExchange) 
     from hpctrain.optimizer.sparse_adamw import SparseAdamWOptimizer
 
     optimizer = SparseAdamWOptimizer(flat, config, exchange)
-    exchange.keep_sum_sparse()
-    exchange.forgo_discarding_steps()  # only a run with sync rules continues after a skipped step
     exchange.enable_adam_rule(optimizer.first_moments())
     return optimizer
 

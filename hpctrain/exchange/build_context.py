@@ -52,6 +52,10 @@ class ExchangeContext:
     """Provides NCCL for `connect`; without it, tensors on GPUs pass through the host."""
     scopes: RankGroupResolver | None = None
     """Finds the job's `topology.groups` for top-k; None stands for the default."""
+    has_private_gradient: bool = False
+    """True if only the exchange and the optimizer read the gradient, and the run ends at any inf or
+    NaN. Top-k on a CPU can then bypass the flat gradient (`topk/gradient_route.py`).
+    """
 
     def connect(self, subgroup: Communicator | None = None) -> TensorCollectives:
         """Return collectives on tensors of the model's device or the CPU. Collective over `comm`.
@@ -114,7 +118,7 @@ class ExchangeContext:
         For SGD, that part is the whole rule. For AdamW it is the first moment, without momentum
         masking; `AdamSecondMoment` holds the second moment, and the weight decay acts on the
         parameters. With `gives = "gradient"` it is only error feedback. `parties` is the number of
-        compression groups.
+        senders.
         """
         from hpctrain.compress.topk.error_feedback import PreTopkUpdateRule
 
@@ -124,7 +128,7 @@ class ExchangeContext:
             return PreTopkUpdateRule(momentum=self.optimiser.betas[0], feedback=feedback)
         sgd = self.optimiser
         assert isinstance(sgd, Sgd), "refused by require_fit"
-        # Every group adds the weight decay and the updates are summed, so each adds only a share.
+        # Every sender adds the weight decay and the updates are summed, so each adds only a share.
         weight_decay = sgd.weight_decay / parties
         masking = masking and sgd.momentum > 0.0
         return PreTopkUpdateRule(sgd.momentum, sgd.nesterov, weight_decay, feedback, masking)

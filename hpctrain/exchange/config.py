@@ -478,9 +478,9 @@ class TopkSettings(Scoped):
 
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
-        from hpctrain.exchange.topk.dense_sums_gpu import find_summing_groups
+        from hpctrain.exchange.topk.dense_sums_gpu import find_summing_nodes
 
-        return find_summing_groups(self.for_device(on_cpu=False), comm)
+        return find_summing_nodes(self.for_device(on_cpu=False), comm)
 
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int

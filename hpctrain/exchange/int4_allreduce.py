@@ -44,7 +44,7 @@ from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipelin
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
-from hpctrain.exchange.compression_groups import CompressionGroups
+from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.wire_autotune import WireDtypeTuner
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -70,8 +70,8 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         comm: The participating ranks.
         regions: This rank's part of each bucket, as slices of the flat gradient and the residual.
         size: Length of the residual, which may have padding between the parts.
-        group: The index of this rank's compression group (the ranks that sum their gradients
-            before quantizing), and the number of groups.
+        sender: The index of this rank's sender (the ranks that sum their gradients
+            before quantizing), and the number of senders.
         device: The device of the residual.
     """
 
@@ -81,11 +81,11 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
         comm: Communicator,
         regions: Sequence[tuple[slice, slice]],
         size: int,
-        group: tuple[int, int],
+        sender: tuple[int, int],
         device: torch.device | str = "cpu",
     ) -> None:
         self._regions = regions
-        self._group = group
+        self._sender = sender
         self._bits = formats[0]
         """Bits per element of the current step."""
         self._tuner = WireDtypeTuner(formats, comm) if len(formats) > 1 else None
@@ -154,11 +154,11 @@ class QuantizationResidual(ResidualBuffers[Tensor]):
 
         If there is a rollback snapshot of the error, its value is returned.
 
-        The sum of the residuals is conserved on a resume with another number of groups.
+        The sum of the residuals is conserved on a resume with another number of senders.
         """
         spans = tuple(StridedRange.contiguous(s.start, s.stop) for s, _ in self._regions)
         residual_N = torch.cat([self.snapshot_residual_N[packed] for _, packed in self._regions])
-        layout = FlatVectorLayout(*self._group, spans)
+        layout = FlatVectorLayout(*self._sender, spans)
         placed = Placed(residual_N, "pieces", "sum", layout, is_copy=True)
         bits = self._tuner.chosen_bits if self._tuner else self._bits
         return State({"residual": placed}, {"wire_bits": bits})
@@ -215,9 +215,9 @@ class QuantizedReducer(QuantizationResidual):
         self._param_gatherer = CpuBucketAllreduce(self._comm.duplicate(), "native")
         """All-gathers the updated parameters in full precision."""
         several_nodes = self._comm.topology.n_nodes > 1
-        self._groups = CompressionGroups(self._comm, by_node=several_nodes and not scatter)
-        across = self._groups.inter_comm
-        shard = self._groups.shard_id
+        self._senders = Senders(self._comm, by_node=several_nodes and not scatter)
+        across = self._senders.inter_comm
+        shard = self._senders.shard_id
         levels = context.gather_group_levels(shard, across.rank)
         self._hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
@@ -225,13 +225,13 @@ class QuantizedReducer(QuantizationResidual):
         regions = []
         size = 0
         for bucket in buckets:
-            start, stop = self._shard_range(bucket.stop - bucket.start, self._groups.shard_id)
+            start, stop = self._shard_range(bucket.stop - bucket.start, self._senders.shard_id)
             packed = slice(size, size + stop - start)
             size = packed.stop
             regions.append((slice(bucket.start + start, bucket.start + stop), packed))
-        group = self._groups.index, self._groups.count
-        super().__init__(formats, self._comm, regions, size, group)
-        n = flat.n_params if self._groups.count > 1 else 0  # a single group quantizes nothing
+        sender = self._senders.index, self._senders.count
+        super().__init__(formats, self._comm, regions, size, sender)
+        n = flat.n_params if self._senders.count > 1 else 0  # a single sender quantizes nothing
         self._codecs = {b: Bfloat16Codec() if b == 16 else make_int4_codec(n) for b in formats}
         self._messages: dict[tuple[int, int], list[BucketMessages]] = {}
         """The message buffers by bucket and bits per element, one for each part of the bucket."""
@@ -268,7 +268,7 @@ class QuantizedReducer(QuantizationResidual):
         for target, sum_N in self._pending_copies:
             target.copy_(sum_N, non_blocking=True)
         self._pending_copies.clear()
-        self._groups.report_bytes_sent(self._comm.ledger, time.perf_counter() - began)
+        self._senders.report_bytes_sent(self._comm.ledger, time.perf_counter() - began)
 
     def all_gather(self, vectors: Sequence[Tensor]) -> None:
         """All-gather each rank's shard of each vector in place, unquantized. Collective."""
@@ -288,12 +288,12 @@ class QuantizedReducer(QuantizationResidual):
 
         The range is empty if `shard` is None, for a rank that has no share.
         """
-        return (0, 0) if shard is None else shard_bounds(n, shard, self._groups.n_shards)
+        return (0, 0) if shard is None else shard_bounds(n, shard, self._senders.n_shards)
 
     def _allreduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[AsyncOpHandle]:
         """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
-        groups = self._groups
-        shard = self._groups.shard_id
+        senders = self._senders
+        shard = self._senders.shard_id
         divisor = 1
         if self._divisor:
             divisor = yield from self._divisor()
@@ -303,12 +303,12 @@ class QuantizedReducer(QuantizationResidual):
         sum_N = source.wait_and_get_tensor()
         if on_gpu:
             self._pending_copies.append((self._bucket_grads[index], sum_N))
-        bounds = [self._shard_range(len(sum_N), owner) for owner in range(groups.n_shards)]
+        bounds = [self._shard_range(len(sum_N), owner) for owner in range(senders.n_shards)]
         parts = [sum_N[start:stop] for start, stop in bounds]
-        if groups.intra_comm.size > 1:
+        if senders.intra_comm.size > 1:
             yield from self._reduce_scatter_in_node(parts)
-        # A sum is quantized only if it has to travel on to other groups.
-        quantizes_sums = groups.count > 1 and not self._scatter
+        # A sum is quantized only if it has to travel on to other senders.
+        quantizes_sums = senders.count > 1 and not self._scatter
         messages = self._message_buffers(index, parts) if quantizes_sums else []
         if shard is not None:
             _, packed = self._regions[index]
@@ -317,9 +317,9 @@ class QuantizedReducer(QuantizationResidual):
                 yield from self._reduce_to_owners(*summands, self._next_N[packed])
                 return
             yield from messages[shard].allreduce_with_feedback(
-                groups.inter_comm, *summands, self._next_N[packed]
+                senders.inter_comm, *summands, self._next_N[packed]
             )
-        if groups.intra_comm.size > 1:
+        if senders.intra_comm.size > 1:
             yield self._allgather_in_node([buffers.sums for buffers in messages])
         for part, buffers in zip(parts, messages, strict=True):
             buffers.decode_sums(part)
@@ -328,8 +328,8 @@ class QuantizedReducer(QuantizationResidual):
         self, residual_N: Tensor, gradient_N: Tensor, factor: float, error_N: Tensor
     ) -> Iterator[AsyncOpHandle]:
         """Leave the unrounded sum of this rank's slice in the gradient. Collective."""
-        comm = self._groups.inter_comm
-        count = self._groups.count
+        comm = self._senders.inter_comm
+        count = self._senders.count
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
         slices = split_into_rank_slices(error_N, count)
         if count > 1:
@@ -339,15 +339,15 @@ class QuantizedReducer(QuantizationResidual):
 
     def _message_buffers(self, index: int, parts: Sequence[Tensor]) -> list[BucketMessages]:
         """Return the buffers for each part of a bucket, in the current format."""
-        groups = self._groups
+        senders = self._senders
         key = (index, self._bits)
         if key not in self._messages:
             self._messages[key] = [
                 BucketMessages(
                     self._codec,
                     len(part),
-                    groups.count,
-                    self._hops if shard == groups.shard_id else (),
+                    senders.count,
+                    self._hops if shard == senders.shard_id else (),
                 )
                 for shard, part in enumerate(parts)
             ]
@@ -358,8 +358,8 @@ class QuantizedReducer(QuantizationResidual):
 
         Each rank is left with the node's sum of its own part. Collective over the node.
         """
-        inside = self._groups.intra_comm
-        shard = self._groups.shard_id
+        inside = self._senders.intra_comm
+        shard = self._senders.shard_id
         peers = [rank for rank in range(inside.size) if rank != inside.rank]
         # A rank without a shard only sends.
         arriving = [] if shard is None else [torch.empty_like(parts[shard]) for _ in peers]
@@ -381,7 +381,7 @@ class QuantizedReducer(QuantizationResidual):
 
         Collective over the node.
         """
-        inside = self._groups.intra_comm
+        inside = self._senders.intra_comm
         handles = []
         for owner, message in enumerate(messages):
             if owner != inside.rank:

@@ -53,7 +53,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         buckets: The buckets of the entire flat gradient.
         context: The model and its ranks.
         reducer: The NCCL reducer that carries the messages.
-        groups: The ranks of each compression group, which sum their gradients before quantizing.
+        groups: The ranks of each sender, which sum their gradients before quantizing.
         fused: Use the Triton kernels for 4 bits, if they work on all ranks.
     """
 
@@ -80,7 +80,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._padded_slices: list[slice] = []
         """This rank's shard of each bucket in the residual, including the padding to full chunks.
         """
-        # A bucket has one shard per rank of a compression group. Each shard is padded, so that it
+        # A bucket has one shard per rank of a sender. Each shard is padded, so that it
         # splits into one slice of whole chunks per group.
         regions = []
         residual_length = 0

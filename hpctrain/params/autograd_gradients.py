@@ -23,11 +23,11 @@ class AutogradGradients:
     Args:
         parameters: The parameters in the vector's order.
         slices: Their slices of the vector.
-        stay_outside: True if nothing needs these gradients in the vector.
+        copies: False if the exchange reads these gradients where they are.
     """
 
     def __init__(
-        self, parameters: Sequence[nn.Parameter], slices: Sequence[slice], *, stay_outside: bool
+        self, parameters: Sequence[nn.Parameter], slices: Sequence[slice], *, copies: bool
     ) -> None:
         self.parameters: list[nn.Parameter] = []
         """The parameters whose gradients autograd allocates."""
@@ -43,7 +43,7 @@ class AutogradGradients:
             else:
                 self._other_slices.append(region)
         self._stops = [region.stop for region in self._slices]
-        self._may_stay = set(self.parameters if stay_outside else ())
+        self._may_stay = set(() if copies else self.parameters)
         self._owners: dict[int, nn.Parameter] = {}
         """The parameter whose gradient last had a storage, by the storage's address."""
 

@@ -29,18 +29,18 @@ class ReplicaLayout:
     """Communicator of the ranks in this rank's replica."""
     rank: int
     """Global rank of this process."""
-    compression_groups: tuple[int, ...] = ()
-    """Number of compression groups in each replica's exchange; see `state.FlatVectorLayout`."""
+    sender_counts: tuple[int, ...] = ()
+    """Number of senders in each replica's exchange; see `state.FlatVectorLayout`."""
 
     @classmethod
     def from_replica_indices(cls, comm: Communicator, of_rank: Sequence[int]) -> ReplicaLayout:
         """Create the layout from each rank's replica index, splitting `comm`. Collective."""
         return cls(tuple(of_rank), comm.split_by(of_rank), comm.rank)
 
-    def with_compression_group_counts(self, comm: Communicator, exchange: State) -> ReplicaLayout:
-        """Return a copy that also records each replica's number of compression groups.
+    def with_sender_counts(self, comm: Communicator, exchange: State) -> ReplicaLayout:
+        """Return a copy that also records each replica's number of senders.
 
-        A compression group is a set of ranks that compresses one gradient and keeps one
+        A sender is a set of ranks that compresses one gradient and keeps one
         error-feedback residual. The counts are needed to checkpoint those residuals. Collective.
 
         Args:
@@ -52,7 +52,7 @@ class ReplicaLayout:
         count_of_rank = comm.allgather_json(own_count)
         first_ranks = [self.replica_of_rank.index(replica) for replica in range(self.n_replicas)]
         counts = tuple(count_of_rank[rank] for rank in first_ranks)
-        return replace(self, compression_groups=counts)
+        return replace(self, sender_counts=counts)
 
     @property
     def n_replicas(self) -> int:
@@ -76,7 +76,7 @@ class ReplicaLayout:
         This applies to the tensors that are otherwise replicated on all ranks.
 
         After a resume with different replicas, each starts at the mean of the old ones.
-        Error-feedback residuals keep their sum over all compression groups, averaged over replicas.
+        Error-feedback residuals keep their sum over all senders, averaged over replicas.
         Local.
         """
         if self.n_replicas == 1:
@@ -90,12 +90,12 @@ class ReplicaLayout:
                 pieces = replace(placed.pieces, party=self.replica_index, parties=self.n_replicas)
                 placed = replace(placed, resize="mean", pieces=pieces)
             elif placed.pieces is not None:
-                # Each replica numbers its compression groups from 0; a checkpoint counts them all.
-                n_earlier_groups = sum(self.compression_groups[: self.replica_index])
+                # Each replica numbers its senders from 0; a checkpoint counts them all.
+                n_earlier_senders = sum(self.sender_counts[: self.replica_index])
                 pieces = replace(
                     placed.pieces,
-                    party=n_earlier_groups + placed.pieces.party,
-                    parties=sum(self.compression_groups),
+                    party=n_earlier_senders + placed.pieces.party,
+                    parties=sum(self.sender_counts),
                 )
                 placed = replace(placed, pieces=pieces)
             tensors[name] = placed

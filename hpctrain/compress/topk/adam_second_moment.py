@@ -1,15 +1,15 @@
 """AdamW's second moment for one gradient shard, updated locally before top-k selection.
 
-Let g be this compression group's (node's or rank's) share of the mean gradient, M the number of
-groups, u the velocity of `error_feedback.py` with momentum b1, and t the number of updates
+Let g be this sender's (node's or rank's) share of the mean gradient, M the number of
+senders, u the velocity of `error_feedback.py` with momentum b1, and t the number of updates
 including this one. Each step computes:
 
     v <- b2 * v + (1 - b2) * M g²
     d = (1 - b1) / (1 - b1^t) * u / (sqrt(M v / (1 - b2^t)) + eps)
 
-This is 1 / M of AdamW's direction for the gradient M g, so the sum over groups is the mean of their
-directions. When gradients are mostly noise, M g² does not depend on the number of groups at a fixed
-global batch size, so the mean v of all groups is valid after resuming with another number.
+This is 1 / M of AdamW's direction for the gradient M g, so the sum over senders is the mean of
+their directions. When gradients are mostly noise, M g² does not depend on the number of senders at
+a fixed global batch size, so the mean v of all senders is valid after resuming with another number.
 
 Source: Loshchilov, Hutter 2017 (arXiv 1711.05101, algorithm 2), without the weight decay, which
 only acts on the parameters.
@@ -32,8 +32,8 @@ class AdamHyperparams:
     betas: tuple[float, float]
     """AdamW's decay rates; the first is the momentum of the update direction."""
     eps: float
-    n_groups: int
-    """Number of compression groups (nodes or ranks) that select elements independently."""
+    n_senders: int
+    """Number of senders (nodes or ranks) that select elements independently."""
 
 
 class AdamSecondMoment:
@@ -75,7 +75,7 @@ class AdamSecondMoment:
         t_R = self._updates_R + 1.0
         # Both corrections move into the denominator: d = u / (factor * sqrt(v) + eps / first).
         first_R = (1.0 - b1) / (1.0 - b1**t_R)
-        factor_R = np.sqrt(self._scaling.n_groups / (1.0 - b2**t_R)) / first_R
+        factor_R = np.sqrt(self._scaling.n_senders / (1.0 - b2**t_R)) / first_R
         self._factor_N = self._per_param_to_per_element(factor_R)
         self._eps_N = self._per_param_to_per_element(self._scaling.eps / first_R)
 
@@ -95,7 +95,7 @@ class AdamSecondMoment:
         b2 = self._scaling.betas[1]
         out = None if dry_run else self._next_N[region]
         moment_K = torch.mul(self.exp_avg_sq_N[region], b2, out=out)
-        moment_K.addcmul_(grad_K, grad_K, value=(1.0 - b2) * self._scaling.n_groups)
+        moment_K.addcmul_(grad_K, grad_K, value=(1.0 - b2) * self._scaling.n_senders)
         parts = self._factor_N, self._eps_N
         factor, eps = (part if isinstance(part, float) else part[region] for part in parts)
         root = moment_K.sqrt().mul_(factor).add_(eps)

@@ -1,28 +1,28 @@
 """Error feedback for top-k: unsent gradient elements are kept in a residual for later steps.
 
 For one gradient shard, let g be this step's gradient sum (already divided by the global batch
-size), M the number of compression groups (nodes or ranks), and c <= 1 the clipping factor:
+size), M the number of senders (nodes or ranks), and c <= 1 the clipping factor:
 
     g   <- c g + weight_decay / M * w
     u   <- momentum * u + g;   d = g + momentum * u if nesterov else u;   d = g without momentum
     d   <- AdamW's direction from u and g, if there is a second moment (`adam_second_moment.py`)
     acc <- decay * residual + lr * d        (the accumulator; decay is 1 in plain top-k)
-    sent is selected from acc, and the sum of all groups' sent is subtracted from w
+    sent is selected from acc, and the sum of all senders' sent is subtracted from w
     residual <- acc - sent;   with `masking`, u <- 0 at the elements that were sent
 
-The residual and the velocity only change in `commit_step`, so a step in which any group saw inf or
+The residual and the velocity only change in `commit_step`, so a step in which any sender saw inf or
 NaN has no effect. acc and u are computed in second buffers, which then become the residual and the
 velocity, so nothing is copied. This takes 2 vectors, or 4 with momentum. Only a residual that other
 ranks read stays where it is: acc is then computed in the memory of g, and copied. A step that
-cannot be discarded computes acc in the residual itself (`is_irreversible`).
+cannot be discarded computes acc in the residual itself (`receive_gradient`).
 
 The residual is in units of the parameter update, because lr multiplies the gradient before it is
-added. This follows Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over groups
+added. This follows Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1), with the sum over senders
 instead of the mean (the gradient is already divided by the number of samples). A residual is
-therefore never rescaled, and the sum of all residuals is conserved for any number of groups.
+therefore never rescaled, and the sum of all residuals is conserved for any number of senders.
 
 Momentum before selection and the masking of u come from Deep Gradient Compression (Lin et al. 2018,
-arXiv 1712.01887, sections 3.1 and 3.3), as does clipping each group's gradient to clip_norm /
+arXiv 1712.01887, sections 3.1 and 3.3), as does clipping each sender's gradient to clip_norm /
 sqrt(M) (section 3.2). Unlike there, the velocity is not accumulated without lr, and masking is
 optional. Without masking, w minus all residuals moves exactly as under momentum SGD. With it, an
 element that is sent at every step has no momentum at all, while one that is all-reduced densely
@@ -57,7 +57,7 @@ class PreTopkUpdateRule:
     momentum: float = 0.0
     nesterov: bool = False
     weight_decay: float = 0.0
-    """L2 weight decay, already divided by the number of compression groups."""
+    """L2 weight decay, already divided by the number of senders."""
     feedback: bool = True
     """Keep unsent elements in the residual; if False, they are dropped."""
     masking: bool = False
@@ -84,10 +84,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         selector: Provides the kernels outside of a selection; by default they are NumPy's.
     """
 
-    borrowed: BorrowedGradient | None = None
-    """This step's gradient, if it has not been copied to `grad_N`."""
-    is_irreversible = False
-    """True if no part of this step will be discarded, so that it may overwrite the residual."""
+    _borrowed: BorrowedGradient | None = None
+    _overwrites_residual = False
 
     def __init__(
         self,
@@ -133,13 +131,25 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         """True once `compute_accumulator` has run in this step."""
         self._finite = True
 
+    def receive_gradient(
+        self, borrowed: BorrowedGradient | None, *, overwrites_residual: bool = False
+    ) -> None:
+        """Say how the next step gets its gradient.
+
+        Args:
+            borrowed: The gradient, unless it is in `grad_N`.
+            overwrites_residual: True if no part of that step will be discarded.
+        """
+        self._borrowed = borrowed
+        self._overwrites_residual = overwrites_residual
+
     def begin_step(self, lr: float, clip: float = 1.0, *, track_norm: bool = True) -> None:
         self._lr = lr
         self._clip = clip
         self._track_norm = track_norm
         self._accumulated = False
         self._finite = True
-        if self._buffers and self.is_irreversible:
+        if self._buffers and self._overwrites_residual:
             self.acc_N = self.residual_N
         elif self._buffers:  # the last accumulator may have become the residual
             self.acc_N = self._unused_residual_buffer()
@@ -263,7 +273,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
 
     @property
     def _gradient(self) -> BorrowedGradient:
-        return self.borrowed or BorrowedGradient({0: self._grad_N})
+        return self._borrowed or BorrowedGradient({0: self._grad_N})
 
     def _list_terms(self) -> AccumulatorTerms:
         rule = self._rule

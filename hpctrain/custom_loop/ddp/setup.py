@@ -111,7 +111,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     else:
         record.build_omitted_exchange = build_reducer
     if methods.rules:
-        record.replicas = layout.with_compression_group_counts(comm, exchange_state)
+        record.replicas = layout.with_sender_counts(comm, exchange_state)
     warnings = checks.list_ineffective_methods(
         methods,
         config,

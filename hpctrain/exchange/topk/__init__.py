@@ -12,7 +12,7 @@ direction of node m, which is its gradient under plain SGD:
 The residual is the paper's error. The paper takes the mean over the nodes; here the sum is right,
 because the gradient is already divided by the global batch size.
 
-The code calls the paper's node a compression group: the ranks of one machine, which first sum their
+The code calls the paper's node a sender: the ranks of one machine, which first sum their
 gradients by shared memory, Horovod or NCCL, or a single rank. The gradient is cut into buckets,
 which can be sent during backward, and each bucket into shards, which the group's ranks divide among
 them. TopK keeps k = density * n of the n elements of each shard. 1-D and small parameters are

@@ -2,7 +2,7 @@
 
     xi = || TopK(sum_m acc_m) - update || / || sum_m lr d_m ||
 
-acc_m is the accumulator of compression group m, d_m its update direction in this step, and update
+acc_m is the accumulator of sender m, d_m its update direction in this step, and update
 what the exchange applied: sum_m TopK(acc_m) for `gather`. Alistarh et al. 2018 (arXiv 1809.10505,
 assumption 1) require a small constant xi at every step; using sums instead of means does not change
 it. The norms cover all sparsified parameters, and TopK is taken per shard, as in the exchange.
@@ -44,7 +44,7 @@ def exchange_and_measure_error(
         shard: The gradient shard.
         feedback: This rank's error feedback for the shard.
         selector: A top-k selector for vectors of the shard's length.
-        comm: One rank per compression group, for the dense all-reduces.
+        comm: One rank per sender, for the dense all-reduces.
         step: The step number.
         bucket: The bucket index.
 
@@ -52,7 +52,7 @@ def exchange_and_measure_error(
         The exchange's result, and the squares of xi's numerator and denominator for this shard.
     """
     assert shard.sparse is not None
-    # Every group joins these all-reduces, even if its own accumulator is not finite.
+    # Every sender joins these all-reduces, even if its own accumulator is not finite.
     yield from feedback.prefetch_full_accumulator()
     accumulator, _ = feedback.dense_accumulator()
     total = accumulator.copy()

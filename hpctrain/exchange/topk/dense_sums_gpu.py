@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
 
-def find_summing_groups(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
+def find_summing_nodes(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
     """Return the ranks of each node, or [] if no node sums its gradients over NCCL. Local."""
     topology = comm.topology
     has_one_rank_per_node = topology.n_nodes == comm.size
@@ -41,7 +41,7 @@ def make_gpu_dense_sums(
         return None
     reducer = context.make_reducer("auto", "native", [bucket.name for bucket in buckets])
     if reducer and reducer.name == "nccl":
-        nodes = find_summing_groups(config, context.comm)
+        nodes = find_summing_nodes(config, context.comm)
         return GpuDenseSums(cast("GpuReducer", reducer), nodes, context, buckets)
     if reducer:
         reducer.close()
@@ -51,11 +51,11 @@ def make_gpu_dense_sums(
 class GpuDenseSums:
     """Sums buckets in place on the current stream. Construction and all sums are collective.
 
-    A bucket has one shard for each rank of the smallest node, as in `CompressionGroups`.
+    A bucket has one shard for each rank of the smallest node, as in `Senders`.
 
     Args:
         reducer: The NCCL reducer of all ranks.
-        nodes: The result of `find_summing_groups`.
+        nodes: The result of `find_summing_nodes`.
         context: The model and its ranks.
         buckets: The buckets, for which NCCL's connections are opened before training.
     """

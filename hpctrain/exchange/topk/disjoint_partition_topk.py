@@ -1,21 +1,21 @@
-"""Sparse collective "exclusive": each group selects indices in its own part of the vector.
+"""Sparse collective "exclusive": each sender selects indices in its own part of the vector.
 
-All M groups (nodes or ranks) then send their values at all selected indices. acc_m is the
-accumulator of group m: its residual plus this step's update.
+All M senders (nodes or ranks) then send their values at all selected indices. acc_m is the
+accumulator of sender m: its residual plus this step's update.
 
-    at step t, group m selects the k / M largest elements of acc_m in partition (m + t) mod M
-    I = all selected indices;  sent_m = acc_m[I];  update = sum over groups of sent_m
+    at step t, sender m selects the k / M largest elements of acc_m in partition (m + t) mod M
+    I = all selected indices;  sent_m = acc_m[I];  update = sum over senders of sent_m
     residual_m = acc_m - sent_m, which is 0 on I
 
-There are three rounds: an all-gather of the indices; an all-to-all of the values, each to the group
-that selected its index, which sums them in group order; and an all-gather of the sums. The same k
-elements change in every group, so there is no gradient build-up. Each group sends k (M - 1) / M
-indices and 2 k (M - 1) / M values per step. The rounding error of a sum stays in the residual of
-the group that computed it. Memory: O(k).
+There are three rounds: an all-gather of the indices; an all-to-all of the values, each to the
+sender that selected its index, which sums them in sender order; and an all-gather of the sums. The
+same k elements change in every sender, so there is no gradient build-up. Each sender sends k (M -
+1) / M indices and 2 k (M - 1) / M values per step. The rounding error of a sum stays in the
+residual of the sender that computed it. Memory: O(k).
 
 This needs the least computation of the three collectives, but only 1 / M of the sent values are
-large, because the other groups send values at indices that they did not select. Even with twice the
-bytes it trained more slowly than `gather` and `owner` (benchmarks/results/algorithms.json).
+large, because the other senders send values at indices that they did not select. Even with twice
+the bytes it trained more slowly than `gather` and `owner` (benchmarks/results/algorithms.json).
 
 Exclusive rotating partitions come from MiCRO (Yoon, Oh 2023, arXiv 2310.00967) and ExDyna (Yoon, Oh
 2024, arXiv 2402.13781). Differences: exactly k elements are selected instead of controlling a
@@ -47,7 +47,7 @@ class DisjointPartitionTopk(SparseCollective):
     All nodes (or ranks, if each selects on its own) then sum their values at those indices.
     """
 
-    def _partition_among_groups(self) -> None:
+    def _partition_among_senders(self) -> None:
         self._bounds = [shard_bounds(self._n, part, self._size) for part in range(self._size)]
         _, self._n = self._bounds[0]  # messages are sized for the first part, the longest
         self._index_coding = SparseEncoding(self._coding.index, "none")
@@ -103,7 +103,7 @@ class DisjointPartitionTopk(SparseCollective):
         size = self._size
         n = self._n
         k_part = self._k
-        # Round 1: all-gather the indices that each group selects in its partition.
+        # Round 1: all-gather the indices that each sender selects in its partition.
         start, stop = self._bounds[(self._rank + step) % size]
         yield from feedback.prefetch_topk(k_part, start, stop)
         finite = feedback.compute_accumulator()
@@ -116,8 +116,8 @@ class DisjointPartitionTopk(SparseCollective):
         outcome = CombinedHeader.combine([header for header, _, _ in decoded])
         if not outcome.finite:
             return outcome
-        # Round 2: send every group the local values at the indices that the receiver selected.
-        starts = [self._selection_partition_offset(group, step) for group in range(size)]
+        # Round 2: send every sender the local values at the indices that the receiver selected.
+        starts = [self._selection_partition_offset(sender, step) for sender in range(size)]
         chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
         all_indices = np.concatenate(chosen)
         yield from feedback.prefetch_values_at_indices(all_indices)
@@ -144,15 +144,15 @@ class DisjointPartitionTopk(SparseCollective):
 
         The values are to be subtracted at those indices.
         """
-        for group, slot in enumerate(self._index_slots):
+        for sender, slot in enumerate(self._index_slots):
             _, positions, _ = slot.decode(step, bucket)
-            _, _, sums = self._sum_slots[group].decode(step, bucket)
-            yield self._selection_partition_offset(group, step) + positions, sums
+            _, _, sums = self._sum_slots[sender].decode(step, bucket)
+            yield self._selection_partition_offset(sender, step) + positions, sums
 
-    def _selection_partition_offset(self, group: int, step: int) -> int:
+    def _selection_partition_offset(self, sender: int, step: int) -> int:
         """Return where the part of the vector begins in which a node selects top-k at this step.
 
-        The parts rotate among the nodes (groups) from step to step.
+        The parts rotate among the nodes (senders) from step to step.
         """
-        start, _ = self._bounds[(group + step) % self._size]
+        start, _ = self._bounds[(sender + step) % self._size]
         return start

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.compression_groups import CompressionGroups
+from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.state import State
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
@@ -36,9 +36,7 @@ class GroupRouting:
         counters: Identify the groups in a checkpoint.
     """
 
-    def __init__(
-        self, config: TopkSettings, context: ExchangeContext, senders: CompressionGroups
-    ) -> None:
+    def __init__(self, config: TopkSettings, context: ExchangeContext, senders: Senders) -> None:
         self.leaders: SliceLeaders | None = None
         self.note = ""
         self.counters: dict[str, int] = {}

@@ -106,7 +106,7 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
     ) -> None:
         self._leaders = leaders
         self._results_overlap = leaders.gathers
-        self._results_per_group = leaders.results_per_slice
+        self._results_per_sender = leaders.results_per_slice
         super().__init__(n, size, coding, inbox, me, device)
 
     def exchange(

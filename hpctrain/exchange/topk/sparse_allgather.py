@@ -1,12 +1,12 @@
 """The simplest sparse collective for top-k, an all-gather.
 
-In `SparseAllgather`, every compression group (a node or a rank) sends its top k to all others:
+In `SparseAllgather`, every sender (a node or a rank) sends its top k to all others:
 
     sent_m = the k elements of acc_m of largest magnitude
-    update = sum over groups m of sent_m, in group order
+    update = sum over senders m of sent_m, in sender order
 
-Up to M k elements change. Each group sends k (M - 1) elements and M - 1 headers per step, which for
-two groups is the least of all collectives. Memory: M message slots.
+Up to M k elements change. Each sender sends k (M - 1) elements and M - 1 headers per step, which
+for two senders is the least of all collectives. Memory: M message slots.
 
 Source: Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1, TopK SGD), with error feedback.
 """
@@ -47,7 +47,7 @@ class SparseAllgather(SparseCollective):
     def set_count(self, k: int) -> None:
         """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = k
-        # All messages have room for k elements, so the groups need not exchange their sizes.
+        # All messages have room for k elements, so the senders need not exchange their sizes.
         nbytes = self._coding.message_nbytes(self._n, k)
         self._received = self._inbox[: self._size * nbytes]
         self._outbox = np.zeros(nbytes, np.uint8)
@@ -82,7 +82,7 @@ class SparseAllgather(SparseCollective):
             sent_K = self._out_slot.encode(step, bucket, entries, header)
             feedback.subtract_sent_values(entries.indices_K, sent_K)
         else:
-            # The other groups still wait for a message. Its header tells them of the inf or NaN.
+            # The other senders still wait for a message. Its header tells them of the inf or NaN.
             self._out_slot.encode(step, bucket, NO_ENTRIES, header)
 
         # MPI_Iallgather. The messages are summed later, when `TopkExchange.apply` reads `results`.

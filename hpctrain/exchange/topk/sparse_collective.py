@@ -30,9 +30,9 @@ class CombinedHeader:
 
     finite: bool = True
     residual_sq: float = 0.0
-    """Sum over groups of their residuals' squared norms."""
+    """Sum over senders of their residuals' squared norms."""
     proposed_k: float = 0.0
-    """Mean over groups of the k that they propose for the next step; 0 without tuning."""
+    """Mean over senders of the k that they propose for the next step; 0 without tuning."""
 
     @classmethod
     def combine(cls, headers: Sequence[SparseMessageHeader]) -> CombinedHeader:
@@ -52,18 +52,18 @@ class SparseCollective(AcceptsReleasedNames, ABC):
 
     An instance handles one shard, a contiguous part of a gradient bucket.
 
-    A group is a node or a rank that selects its own elements; one rank of each takes part.
+    A sender is a node or a rank that selects its own elements; one rank of each takes part.
 
     The methods from `unforwarded_sums` on serve collectives such as "owner", which select again
     from a partial sum and so have a residual of their own. The all-gather needs none of them.
 
     Args:
         n: Number of elements in the shard.
-        size: Number of groups.
+        size: Number of senders.
         coding: The wire format of indices and values.
-        inbox: uint8 receive buffer in the group's shared memory, of `inbox_bytes(...)` for the
+        inbox: uint8 receive buffer in the sender's shared memory, of `inbox_bytes(...)` for the
             largest k that `set_count` will get.
-        me: This group's index; None on a rank that only reads the results.
+        me: This sender's index; None on a rank that only reads the results.
     """
 
     _renamed_methods = RENAMED_IN_SPARSE_COLLECTIVES
@@ -76,10 +76,10 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         self._coding = coding
         self._inbox = inbox
         self._rank = me
-        self._partition_among_groups()
+        self._partition_among_senders()
         self.set_count(0)
 
-    def _partition_among_groups(self) -> None:  # noqa: B027 - optional
+    def _partition_among_senders(self) -> None:  # noqa: B027 - optional
         """Divide the gradient's index range among the participating nodes or ranks. Local.
 
         The default does nothing, for algorithms that need no such partition.
@@ -117,7 +117,7 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         The sent values are subtracted from the error-feedback residual.
 
         It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
-        this group proposes for the next step, and `phases` has one communicator per round.
+        this sender proposes for the next step, and `phases` has one communicator per round.
         """
 
     @abstractmethod

@@ -3,15 +3,15 @@
 GPUs use all three. Slice leaders (`slice_leaders.py`) build on "owner", on CPUs too.
 
 The algorithms, message sizes and selected elements are those of `sparse_allgather.py`,
-`sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Those modules loop over the groups (the
-nodes or ranks that select elements). This module treats each group as a row of a matrix, so the
-host's work does not grow with the number of groups. Only encoded messages reach the host, which
-passes them to MPI and waits for the GPU once per round.
+`sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Those modules loop over the senders
+(the nodes or ranks that select elements). This module treats each sender as a row of a matrix, so
+the host's work does not grow with the number of senders. Only encoded messages reach the host,
+which passes them to MPI and waits for the GPU once per round.
 
 Values with equal indices are summed by `index_put`, which sorts on a GPU. `index_add_` adds in a
 nondeterministic order, so it is used only where the non-zero values have distinct indices.
 
-Shapes: S shards, M groups, C elements of a message's capacity, B bytes of a message.
+Shapes: S shards, M senders, C elements of a message's capacity, B bytes of a message.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class MessageRounds:
         self._feedback = feedback
         self._wanted = wanted
         self.finite = True
-        """False once inf or NaN is known; later rounds pass that on to all groups."""
+        """False once inf or NaN is known; later rounds pass that on to all senders."""
 
     def send(
         self,
@@ -103,9 +103,9 @@ class BatchedSparseCollective(SparseCollective):
     """Base class of the sparse collectives that select, encode and sum on `device`."""
 
     _results_overlap = False
-    """True if several groups' results may have the same index."""
-    _results_per_group = 1
-    """The number of consecutive messages in an inbox for each of the M groups."""
+    """True if several senders' results may have the same index."""
+    _results_per_sender = 1
+    """The number of consecutive messages in an inbox for each of the M senders."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class BatchedSparseCollective(SparseCollective):
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         indices_SMC, values_SMC = self._decode_results([self._inbox], step)
-        n_messages = self._size * self._results_per_group
+        n_messages = self._size * self._results_per_sender
         indices_MC = indices_SMC.view(n_messages, -1).cpu().numpy()
         values_MC = values_SMC.view(n_messages, -1).cpu().numpy()
         for indices_C, values_C in zip(indices_MC, values_MC, strict=True):
@@ -181,22 +181,22 @@ class BatchedSparseCollective(SparseCollective):
         """Return the (S, M, C) indices within each shard and the values, padded with zeros."""
 
     def _messages_in(self, inbox: np.ndarray, codec: BatchedSparseCodec) -> np.ndarray:
-        """Return the start of a byte buffer that holds the messages of all groups."""
-        return inbox[: self._size * self._results_per_group * codec.nbytes]
+        """Return the start of a byte buffer that holds the messages of all senders."""
+        return inbox[: self._size * self._results_per_sender * codec.nbytes]
 
     def _decode(self, codec: BatchedSparseCodec, inboxes: Sequence[np.ndarray]) -> SparseRows:
-        """Copy all groups' messages in each inbox to the device at once, and decode them."""
-        shape = (len(inboxes) * self._size * self._results_per_group, codec.nbytes)
+        """Copy all senders' messages in each inbox to the device at once, and decode them."""
+        shape = (len(inboxes) * self._size * self._results_per_sender, codec.nbytes)
         pinned_MB = empty_host_buffer(shape, torch.uint8, self._device)
         parts = [self._messages_in(inbox, codec) for inbox in inboxes]
         np.concatenate(parts, out=pinned_MB.numpy().reshape(-1))
         return codec.decode(pinned_MB.to(self._device, non_blocking=True))
 
     def _by_shard(self, rows_MC: Tensor) -> Tensor:
-        """Reshape (S M, C) to (S, M, C). Several messages of one group share a row."""
-        return rows_MC.view(-1, self._size, self._results_per_group * rows_MC.shape[1])
+        """Reshape (S M, C) to (S, M, C). Several messages of one sender share a row."""
+        return rows_MC.view(-1, self._size, self._results_per_sender * rows_MC.shape[1])
 
-    def _group_indices(self) -> Tensor:
+    def _sender_indices(self) -> Tensor:
         """Return 0, ..., M - 1 with shape (M, 1)."""
         return torch.arange(self._size, device=self._device).unsqueeze(1)
 
@@ -235,7 +235,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
     inbox_bytes = staticmethod(SparseReduceScatter.inbox_bytes)
     sent_bytes = staticmethod(SparseReduceScatter.sent_bytes)
 
-    def _partition_among_groups(self) -> None:
+    def _partition_among_senders(self) -> None:
         self._partition = BlockCyclicPartition(self._n, self._size)
         self._held_parts = [] if self._rank is None else self._list_held_parts(self._rank)
         length = len(self._held_parts) * self._partition.part_length(0)
@@ -353,7 +353,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         return take_nonzero_rows(acc_N, indices_MC, is_owned_MC)
 
     def _sum_and_encode_largest(self, received: np.ndarray, feedback: GpuErrorFeedback) -> Tensor:
-        """Add all groups' messages to the owner's residual, and move its top k to a message."""
+        """Add all senders' messages to the owner's residual, and move its top k to a message."""
         rows = self._decode(self._scatter, [received])
         self._before_step_N = self._residual_N
         held_N = self._residual_N
@@ -368,7 +368,7 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
 
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         rows = self._decode(self._gather, inboxes)
-        indices_SMC = self._to_indices(self._group_indices(), self._by_shard(rows.indices_MC))
+        indices_SMC = self._to_indices(self._sender_indices(), self._by_shard(rows.indices_MC))
         # Padding may point beyond the shard. Its values are 0, so any valid index will do.
         return indices_SMC.clamp_(max=self._n - 1), self._by_shard(rows.values_MC)
 
@@ -422,7 +422,7 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         return (yield from rounds.send(phases[2].iallgather, codec, message_1B, inbox))
 
     def _encode_selected_indices(self, feedback: GpuErrorFeedback, step: int) -> Tensor:
-        """Return a message with the indices of the largest elements in this group's partition."""
+        """Return a message with the indices of the largest elements in this sender's partition."""
         assert self._rank is not None
         codec = self._index_codec
         start, stop = shard_bounds(self._n, (self._rank + step) % self._size, self._size)
@@ -440,9 +440,9 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         return self._to_indices(positions_SMC, step), self._by_shard(sums.values_MC)
 
     def _to_indices(self, positions_MC: Tensor, step: int) -> Tensor:
-        """Convert positions within each group's partition of this step to indices of the shard."""
+        """Convert positions within each sender's partition of this step to indices of the shard."""
         length, n_longer = divmod(self._n, self._size)
-        parts_M1 = (self._group_indices() + step) % self._size
+        parts_M1 = (self._sender_indices() + step) % self._size
         # As in `shard_bounds`, the first `n_longer` parts have one more element.
         starts_M1 = parts_M1.clamp(max=n_longer).add_(parts_M1, alpha=length)
         return (positions_MC + starts_M1).clamp_(max=self._n - 1)

@@ -17,7 +17,7 @@ from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.density_cost_model import Compressor, StepTimeCostModel
 from hpctrain.exchange.topk.density_schedule import DensityTuner
-from hpctrain.exchange.topk.gradient_shards import MessageSizes, TopkGradientShards
+from hpctrain.exchange.topk.gradient_shards import GradientShards, MessageSizes
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
@@ -42,7 +42,7 @@ def measure_network_cost_model(
     The result is identical on all ranks.
 
     Args:
-        comm: One rank per compression group; it runs a few all-gathers of 128 KiB per rank.
+        comm: One rank per sender; it runs a few all-gathers of 128 KiB per rank.
         sizes: The sparse collective's message sizes, which say how often each payload bit is sent.
         coding: The wire format of the elements.
         compute_s: Step time that communication does not overlap; the maximum over ranks is used.
@@ -89,7 +89,7 @@ class SparseOrDenseSelector:
         shards: The gradient shards, whose k this object sets.
     """
 
-    def __init__(self, config: TopkSettings, shards: TopkGradientShards) -> None:
+    def __init__(self, config: TopkSettings, shards: GradientShards) -> None:
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
@@ -97,7 +97,7 @@ class SparseOrDenseSelector:
         self._fallback: DenseAllreduceFallback | None = None
         """With kind = "auto", finds the buckets for which a dense all-reduce is faster."""
         if not all(self._always_dense):
-            self._fallback = config.make_switch(len(self._always_dense), shards.groups.world_comm)
+            self._fallback = config.make_switch(len(self._always_dense), shards.senders.world_comm)
         self._warmup_steps = config.warmup_steps
         self._step = 0
         self._step_start = time.perf_counter()
@@ -151,7 +151,7 @@ class SparseOrDenseSelector:
         """After a step, retune k and each bucket's choice of top-k or dense all-reduce. Collective.
 
         Args:
-            proposed_k: (buckets, shards); the groups' mean proposals, identical on all ranks.
+            proposed_k: (buckets, shards); the senders' mean proposals, identical on all ranks.
             exposed_s: Seconds that the step waited for the exchange.
             exchange_s: Communication seconds by bucket, if the step was timed.
             apply_s: Seconds spent on applying each bucket.
@@ -210,7 +210,7 @@ class TopkCountScheduler:
         shards: All gradient shards.
     """
 
-    def __init__(self, config: TopkSettings, shards: TopkGradientShards) -> None:
+    def __init__(self, config: TopkSettings, shards: GradientShards) -> None:
         self._config = config
         self._shards = shards
         self._warmup = shards.warmup
@@ -325,7 +325,7 @@ class TopkCountScheduler:
         tune = self._config.tune
         assert tune is not None
         if tune.cost == "seconds":
-            comm = self._shards.groups.phase_comms[0]
+            comm = self._shards.senders.phase_comms[0]
             step_time = measure_network_cost_model(comm, self._shards.sizes, coding, compute_s)
         else:
             step_time = StepTimeCostModel(0.0, 0.0)  # the costs "bits" and "packets" ignore it

@@ -1,14 +1,14 @@
 """Sparse collective "owner": reduce-scatter the top-k elements, then all-gather the top sums.
 
-    group m selects the k elements of acc_m of largest magnitude, and sends each to its owner
-    owner: pending <- pending + the received elements, in group order
+    sender m selects the k elements of acc_m of largest magnitude, and sends each to its owner
+    owner: pending <- pending + the received elements, in sender order
            sent = the k / M elements of pending of largest magnitude;  pending <- pending - sent
     update = all owners' sent
 
 There are two rounds, and k elements change. Ownership is block-cyclic, so the number of elements
 per owner hardly varies. A message has space for k/M + 4 sqrt(k/M) elements, and those that do not
 fit stay in the sender's residual. The sums that an owner does not forward stay in a second
-residual, `pending`. Each group sends about 2 k (M - 1) / M elements per step. Memory: n / M for
+residual, `pending`. Each sender sends about 2 k (M - 1) / M elements per step. Memory: n / M for
 pending, and O(k).
 
 The two phases are those of SparCML's split all-gather (Renggli et al. 2019, arXiv 1802.08021) and
@@ -44,7 +44,7 @@ class SparseReduceScatter(SparseCollective):
     largest sums, and keeps the others in a residual for later steps.
     """
 
-    def _partition_among_groups(self) -> None:
+    def _partition_among_senders(self) -> None:
         self.partition = BlockCyclicPartition(self._n, self._size)
         # Messages are sized for the first part, which is the longest.
         self._n = self.partition.part_length(0)

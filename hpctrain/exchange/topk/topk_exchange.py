@@ -13,7 +13,7 @@ clipping needs the whole gradient, and `finish` waits for it. `apply` runs the l
 With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
 it is one of `gradient_shards.KINDS`, or its GPU version.
 
-The formulas, and the terms group, bucket and shard, are in this package's `__init__.py`.
+The formulas, and the terms sender, bucket and shard, are in this package's `__init__.py`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
@@ -37,14 +37,18 @@ from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline, BucketTask
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.compression_groups import CompressionGroups
+from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
+from hpctrain.exchange.topk.cpu_shards import CpuShards
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
-from hpctrain.exchange.topk.gradient_shards import KINDS, TopkGradientShards
+from hpctrain.exchange.topk.gpu_shards import GpuShards
+from hpctrain.exchange.topk.gradient_route import choose_route
+from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShards, OwnShard
 from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
+from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
@@ -103,16 +107,19 @@ class TopkExchange(Exchange):
         # Set up the dense sum within a node. On GPUs, it requires NCCL.
         self._gpu_sums = make_gpu_dense_sums(config, context, self._buckets)
         can_sum_in_node = context.on_host or self._gpu_sums is not None
-        self._groups = CompressionGroups(context.comm, by_node=config.hierarchy and can_sum_in_node)
+        self._senders = Senders(context.comm, by_node=config.hierarchy and can_sum_in_node)
 
-        self._routing = GroupRouting(config, context, self._groups)
+        self._routing = GroupRouting(config, context, self._senders)
         leaders = self._routing.leaders
         self._routes = leaders.routes if leaders else None
 
-        # Set up top-k selection. A single group sends nothing, so it does not select.
-        self._shards = TopkGradientShards(
-            config, context, self._buckets, self._groups, self._gpu_sums, leaders
-        )
+        # Set up top-k selection. A single sender sends nothing, so it does not select.
+        arguments = (config, context, self._buckets, self._senders, leaders)
+        self._shards: GradientShards
+        if context.on_host:
+            self._shards = CpuShards(*arguments)
+        else:
+            self._shards = GpuShards(*arguments, self._gpu_sums)
         self._policy = SparseOrDenseSelector(config, self._shards)
         shards = chain.from_iterable(self._shards.by_bucket)
         self.selects = any(shard.sparse for shard in shards)
@@ -120,13 +127,18 @@ class TopkExchange(Exchange):
         self._selector = self._shards.selector
         self.kernel = self._selector.kernel
 
+        is_builtin = KINDS[self._shards.kind] in GPU_COLLECTIVES
+        self.route = choose_route(
+            config, context, self._senders, selects=self.selects, is_builtin=is_builtin
+        )
+
         self._node_sum = self._make_node_sum(context)
         self._connect_to_backward(context)
         self._writer: UpdateWriter
         if context.on_host:
-            self._writer = CpuUpdateWriter(flat, self.gives, self.kernel, self._borrowed)
+            self._writer = CpuUpdateWriter(flat, self.route, self.kernel, self._borrowed)
         else:
-            self._writer = GpuUpdateWriter(flat, self.gives, uses_nccl=self._gpu_sums is not None)
+            self._writer = GpuUpdateWriter(flat, self.route, uses_nccl=self._gpu_sums is not None)
 
         self._fingerprint: dict[str, Counter] = {
             "gives": self.gives,
@@ -141,7 +153,7 @@ class TopkExchange(Exchange):
         if self.gives == "update" and isinstance(optimizer, AdamW):
             self._fingerprint["optimiser"] = optimizer.kind
             self._weight_decay = optimizer.weight_decay
-            if config.feedback and self._groups.count > 1:  # only then is there a residual
+            if config.feedback and self._senders.count > 1:  # only then is there a residual
                 self._saved_params_P = flat.params_P.clone()
 
         self._step = 0
@@ -155,7 +167,7 @@ class TopkExchange(Exchange):
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
         self._rollback_rule: tuple[torch.Tensor, Sequence[int]] | None = None
         """Likewise the running means and the lookup tables of `adam_rule`."""
-        selects_on_cpu = self._groups.count > 1 and context.on_host
+        selects_on_cpu = self._senders.count > 1 and context.on_host
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
 
     def _make_node_sum(self, context: ExchangeContext) -> NodeSum:
@@ -163,7 +175,7 @@ class TopkExchange(Exchange):
         if self._gpu_sums:
             return NcclSum(self._flat, self._buckets, self._gpu_sums)
         if self._config.dense_backend == "horovod":
-            node = self._groups.intra_comm
+            node = self._senders.intra_comm
             reducer = context.make_reducer("horovod", "native", self.bucket_names, comm=node)
             if reducer:  # a single rank gets none
                 return HorovodSum(self._flat, self._buckets, reducer)
@@ -178,38 +190,32 @@ class TopkExchange(Exchange):
             stream=self._gpu_sums.stream if self._gpu_sums else None,
         )
         # Horovod needs the index order. A node of one rank has no Horovod, but must follow it too.
-        any_order = self._config.dense_backend != "horovod" or self._groups.count == self._comm.size
+        any_order = (
+            self._config.dense_backend != "horovod" or self._senders.count == self._comm.size
+        )
         self._bucket_hooks = ReadyBuckets(
             flat, self._buckets, self._on_bucket_ready, any_order=any_order
         )
         self._deferred: list[int] = []
         """The ready buckets whose tasks start in `finish`."""
         self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
-        sums_alone = self._groups.intra_comm.size == 1
-        self.can_borrow = context.on_host and sums_alone and not flat.has_bfloat16
-        """True if gradients can be read outside the flat vector, since no other rank needs them."""
         self._borrowed: dict[int, torch.Tensor] = {}
         """The gradients that `borrow_gradient` has taken in this step, by the parameter's index."""
         self._borrowed_scale = 1.0
-        self._needs_old_residual = True
+        self._cpu_feedback = {
+            bucket: own.feedback
+            for bucket, own in self._shards.own.items()
+            if isinstance(own.feedback, ErrorFeedback)
+        }
+        self._clips = self._shards.clip_norm is not None
         # No overlap if clipping needs the full gradient, or if decay would read shifted weights.
         reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
-        self.starts_early = not (self._shards.clips_gradient or reads_shifted_weights)
+        self.starts_early = not (self._clips or reads_shifted_weights)
 
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
         return max(self._pipeline.awaited_bucket_index, self._node_sum.awaited_bucket_index)
-
-    def keep_sum_sparse(self) -> None:
-        """Leave a CPU's sum to an optimizer that reads `summed_gradient`, not `.grad`. Local."""
-        self._writer = CpuUpdateWriter(self._flat, self.gives, self.kernel, {}, stays_sparse=True)
-
-    def forgo_discarding_steps(self) -> None:
-        """Let a CPU update its residual in place, in a run that ends at any inf or NaN. Local."""
-        # The measurement of xi reads the old residual, and so may a user's collective.
-        is_builtin = KINDS[self._shards.kind] in GPU_COLLECTIVES
-        self._needs_old_residual = bool(self._config.xi_every) or not is_builtin
 
     def summed_gradient(self, position: int) -> torch.Tensor | SparseVector:
         """Return a parameter's gradient after `apply`: (N,), or as coalesced entries. Local."""
@@ -247,7 +253,7 @@ class TopkExchange(Exchange):
 
             w_m = w - M / 2 * residual_m
 
-        A gradient evaluated at w would ignore the updates that its own group has computed but not
+        A gradient evaluated at w would ignore the updates that its own sender has computed but not
         sent, and repeat them. Source: step-ahead partial error feedback
         (openreview.net/forum?id=ejnVWfknCm), after Xu, Huo, Huang 2020, who apply the full
         residual.
@@ -257,7 +263,7 @@ class TopkExchange(Exchange):
         params_P = self._flat.params_P
         self._saved_params_P.copy_(params_P)
         for region, residual_N in self._shards.iter_residuals():
-            params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._groups.count)
+            params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._senders.count)
 
     def restore_shifted_parameters(self) -> None:
         """Restore the weights, bit for bit, after `shift_parameters`. Local."""
@@ -283,7 +289,7 @@ class TopkExchange(Exchange):
         self._bucket_hooks.disarm()
 
     def borrow_gradient(self, position: int, gradient_N: torch.Tensor, scale: float) -> bool:
-        if not self.can_borrow or self._policy.is_dense[self._bucket_of[position]]:
+        if self.route.source == "vector" or self._policy.is_dense[self._bucket_of[position]]:
             return False
         self._borrowed[position] = gradient_N
         self._borrowed_scale = scale
@@ -305,7 +311,7 @@ class TopkExchange(Exchange):
         # Each rank has received only its own shards, and will read the others in shared memory.
         self._shards.memory.fence()
         self._exposed_s = time.perf_counter() - began
-        self._groups.report_bytes_sent(self._comm.ledger, self._exposed_s)
+        self._senders.report_bytes_sent(self._comm.ledger, self._exposed_s)
         self._stats = self._shards.read_combined_stats()
         return self._stats.finite
 
@@ -346,10 +352,10 @@ class TopkExchange(Exchange):
         if self._rollback or self._flat.device.type != "cpu":
             super().scale_residual(factor)
         else:  # a copy of the whole state would raise a CPU's peak memory
-            self._shards.scale_residuals(factor, norm_tracked=_step_tracks_norm(self._step - 1))
+            scale_state(self._shards, factor, norm_tracked=_step_tracks_norm(self._step - 1))
 
     def replace_residual(self, state: State) -> None:
-        self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
+        unpack_state(self._shards, state, norm_tracked=_step_tracks_norm(self._step - 1))
 
     def take_residual_snapshot(self) -> None:
         """Snapshot top-k's error-feedback state, for `roll_back_residual`. Local.
@@ -407,6 +413,7 @@ class TopkExchange(Exchange):
         self._bucket_hooks.close()
         self._pipeline.close()
         self._node_sum.close()
+        self._cpu_feedback.clear()  # it holds views of the shared memory
         self._shards.close()
 
     def state(self) -> State:
@@ -416,7 +423,7 @@ class TopkExchange(Exchange):
         """
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
-        tensors = self._shards.state()
+        tensors = pack_state(self._shards)
         if self.adam_rule:
             counters["rule"] = "adam"
             present = self.adam_rule.squares_F, self.adam_rule.tables
@@ -454,7 +461,7 @@ class TopkExchange(Exchange):
         self._routing.warn_if_regrouped(state)
         self.drop_residual_snapshot()
         self._step = int(state.counters["step"] or 0)
-        self._shards.load_state(state, norm_tracked=_step_tracks_norm(self._step - 1))
+        unpack_state(self._shards, state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._policy.restore_k_and_modes(state.counters)
         self._load_adam_rule(state)
 
@@ -508,13 +515,11 @@ class TopkExchange(Exchange):
             self.adam_rule.table_finder.observe(self._buckets[bucket].parameters, self._borrowed)
         is_timed = self._pipeline.sequential
         self._node_sum.start(bucket, is_timed=is_timed)
-        shard = self._shards.local[bucket]
-        if shard and isinstance(shard.feedback, ErrorFeedback):
-            shard.feedback.borrowed = self._locate_gradient(bucket)
+        if feedback := self._cpu_feedback.get(bucket):
             # An unused parameter keeps its old residual, but its bucket starts only in `finish`.
-            all_are_used = self._bucket_hooks.armed
-            shard.feedback.is_irreversible = all_are_used and not self._needs_old_residual
-        if self._shards.clips_gradient:
+            overwrites = self.route.overwrites_residual and self._bucket_hooks.armed
+            feedback.receive_gradient(self._locate_gradient(bucket), overwrites_residual=overwrites)
+        if self._clips:
             # The clipping factor depends on the buckets that are still to come.
             self._deferred.append(bucket)
         elif self._gpu_sums and self._policy.is_dense[bucket] and not is_timed:
@@ -536,7 +541,7 @@ class TopkExchange(Exchange):
 
     def _start_deferred_buckets(self) -> None:
         """Start the buckets that had to wait for the end of the backward pass. Collective."""
-        self._node_sum.end_backward(needs_all=self._shards.clips_gradient)
+        self._node_sum.end_backward(needs_all=self._clips)
         self._clip_factor = self._shards.compute_clip_factor()
         for bucket in self._deferred:
             self._pipeline.start(bucket, self._sum_bucket(bucket))
@@ -557,44 +562,42 @@ class TopkExchange(Exchange):
             divisor = 1
         yield from self._node_sum.complete(bucket, divisor)
 
-        self._begin_selection(bucket, lr)
+        own = self._shards.own.get(bucket)  # None if this node has more ranks than shards
+        if own:
+            self._begin_selection(bucket, own, lr)
         if self._gpu_sums and self._policy.is_dense[bucket]:
             yield from self._all_reduce_on_gpu(self._gpu_sums, bucket)
-        else:
-            yield from self._exchange_shard(bucket)
-        shard = self._shards.local[bucket]
-        if shard and isinstance(shard.feedback, ErrorFeedback):
-            shard.feedback.borrowed = None  # the rest of the backward pass can reuse that memory
+        elif own:
+            yield from self._exchange_shard(bucket, own)
+        if feedback := self._cpu_feedback.get(bucket):
+            feedback.receive_gradient(None)  # the rest of the backward pass can reuse that memory
 
     def _all_reduce_on_gpu(self, sums: GpuDenseSums, bucket: int) -> BucketTask:
-        """Replace a bucket's gradient by the sum of all groups' accumulators. Collective."""
+        """Replace a bucket's gradient by the sum of all senders' accumulators. Collective."""
+        shards = cast("GpuShards", self._shards)
         gradient_N = self._node_sum.gradient(bucket)
-        shard = self._shards.local[bucket]
-        if shard is not None:
-            shard.write_dense_update(self._flat.grads_P)
+        if shards.own:
+            shards.write_dense_update(bucket)
         sums.all_reduce_shards(gradient_N)
         # Any inf or NaN shows in the sum, so only one number has to reach the host.
         total = AsyncHostCopy(gradient_N.sum())
         yield total
-        if shard is not None:
+        if shards.own:
             header = CombinedHeader(finite=math.isfinite(total.wait_and_get_tensor()))
-            self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
+            shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
 
-    def _begin_selection(self, bucket: int, lr: float) -> None:
+    def _begin_selection(self, bucket: int, own: OwnShard, lr: float) -> None:
         """Begin the step of this rank's error feedback for a bucket. Local."""
-        shard = self._shards.local[bucket]
-        if shard is not None and shard.feedback is not None:
-            track_norm = _step_tracks_norm(self._step)
-            shard.feedback.begin_step(lr, self._clip_factor, track_norm=track_norm)
-            rule = None if self._policy.is_dense[bucket] else self.adam_rule
-            layout = shard.layout
-            shard.feedback.weights = rule.weights(layout.start, layout.stop) if rule else None
-            # The residual decays once per optimizer step, not once per accumulated pass.
-            shard.feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
+        shard, feedback = own
+        feedback.begin_step(lr, self._clip_factor, track_norm=_step_tracks_norm(self._step))
+        rule = None if self._policy.is_dense[bucket] else self.adam_rule
+        feedback.weights = rule.weights(shard.layout.start, shard.layout.stop) if rule else None
+        # The residual decays once per optimizer step, not once per accumulated pass.
+        feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
 
     def _locate_gradient(self, bucket: int) -> BorrowedGradient | None:
         """Return a bucket's gradient, if it is outside the flat vector. Local."""
-        if not self.can_borrow:
+        if self.route.source == "vector":
             return None
         region = self._buckets[bucket]
         if region.parameters[0] in self._borrowed:
@@ -608,13 +611,10 @@ class TopkExchange(Exchange):
         arrays = {start - region.start: part_N.numpy() for start, part_N in parts}
         return BorrowedGradient(arrays, self._borrowed_scale)
 
-    def _exchange_shard(self, bucket: int) -> BucketTask:
-        """Sum this rank's shard of a bucket over the groups, through MPI. Collective."""
-        shard = self._shards.local[bucket]
-        if shard is None or shard.feedback is None:
-            return  # this node has more ranks than shards
-        feedback = shard.feedback
-        phase_comms = self._groups.phase_comms
+    def _exchange_shard(self, bucket: int, own: OwnShard) -> BucketTask:
+        """Sum this rank's shard of a bucket over the senders, through MPI. Collective."""
+        shard, feedback = own
+        phase_comms = self._senders.phase_comms
         dense_comm = phase_comms[-1]
 
         if self._policy.is_dense[bucket] or shard.sparse is None:
@@ -627,7 +627,7 @@ class TopkExchange(Exchange):
         selector = self._selector
         proposed_k = yield from self._policy.propose_topk_count(feedback)
         # With groups of nodes, this is the generator `SliceLeaderCollective.exchange`. Otherwise
-        # see `TopkGradientShards._build_collective`.
+        # see `GradientShards._build_collective`.
         exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phase_comms)
         xi_every = self._config.xi_every
         if xi_every and step % xi_every == 0:
@@ -641,11 +641,9 @@ class TopkExchange(Exchange):
 
     def _commit_residuals(self, unused: Sequence[slice]) -> None:
         """Store the new residuals, except in the `unused` slices of the flat vector. Local."""
-        for bucket, shard in enumerate(self._shards.local):
-            if shard is None or shard.feedback is None:
-                continue
+        for bucket, (shard, feedback) in self._shards.own.items():
             frozen = shard.layout.to_shard_relative_slices(unused)
-            shard.feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
+            feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
             if frozen and shard.sparse is not None:
                 shard.sparse.revert_step(frozen)
 
@@ -654,8 +652,8 @@ class TopkExchange(Exchange):
 
         The error-feedback residuals need no reverting, since only `_commit_residuals` changes them.
         """
-        for shard in self._shards.local:
-            if shard is not None and shard.sparse is not None:
+        for shard, _ in self._shards.own.values():
+            if shard.sparse is not None:
                 shard.sparse.revert_step(None)
         if self.adam_rule:
             self.adam_rule.discard_sum()
@@ -711,10 +709,10 @@ class TopkExchange(Exchange):
 
     def _describe_algorithm(self, requested_backend: str, *, selects_on_cpu: bool) -> str:
         """Describe the collective, the selection and the dense sums in one log line. Local."""
-        text = self._shards.describe_algorithm()
+        text = self._shards.describe_algorithm(uses_nccl=self._gpu_sums is not None)
         if selects_on_cpu:
             text += f", selected with {self._selector.kernel}"
-        elif self._groups.count > 1:
+        elif self._senders.count > 1:
             where = "by NCCL" if self._gpu_sums else "on the host"
             text += f"; dense sums {where}"
         if self._node_sum.description:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from typing import Literal
 
 import numpy as np
 from torch import Tensor
@@ -14,6 +13,7 @@ from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange.buckets import GradientBucket
+from hpctrain.exchange.topk.gradient_route import GradientRoute
 from hpctrain.exchange.topk.gradient_shards import GradientShard
 from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
 from hpctrain.params.flat import FlatModel
@@ -31,13 +31,12 @@ class UpdateWriter(ABC):
 
     Args:
         flat: The model.
-        gives: "update" subtracts the sum from the weights; "gradient" overwrites the gradient,
-            with zeros where nothing was sent.
+        route: Says where the sum goes. A gradient gets zeros where nothing was sent.
     """
 
-    def __init__(self, flat: FlatModel, gives: Literal["update", "gradient"]) -> None:
+    def __init__(self, flat: FlatModel, route: GradientRoute) -> None:
         self._flat = flat
-        self._subtracts = gives == "update"
+        self._subtracts = route.target == "weights"
         self._sign = -1 if self._subtracts else 1
 
     def begin_step(self) -> None:
@@ -72,26 +71,23 @@ class CpuUpdateWriter(UpdateWriter):
 
     Args:
         flat: The model.
-        gives: See `UpdateWriter`.
+        route: See `UpdateWriter`.
         kernel: The implementation of the sparse operations.
         borrowed: The gradients that are overwritten in place of the flat vector, by the
             parameter's index. The caller fills it in each step.
-        stays_sparse: Write no dense gradient, because the optimizer reads `summed_gradient`.
     """
 
     def __init__(
         self,
         flat: FlatModel,
-        gives: Literal["update", "gradient"],
+        route: GradientRoute,
         kernel: ChosenKernel,
         borrowed: dict[int, Tensor],
-        *,
-        stays_sparse: bool = False,
     ) -> None:
-        super().__init__(flat, gives)
+        super().__init__(flat, route)
         self._kernel = kernel
         self._borrowed = borrowed
-        self._stays_sparse = stays_sparse
+        self._writes_gradient = route.target == "gradient"
         self._sparse_sums: dict[int, SparseVector] = {}
 
     def begin_step(self) -> None:
@@ -108,9 +104,9 @@ class CpuUpdateWriter(UpdateWriter):
         for position in bucket.parameters:
             region = self._flat.slices[position]
             part = total.narrow(region.start - bucket.start, region.stop - bucket.start)
-            if self._stays_sparse or density <= _MAX_SPARSE_DENSITY:
+            if not self._writes_gradient or density <= _MAX_SPARSE_DENSITY:
                 self._sparse_sums[position] = part
-            if not self._stays_sparse:
+            if self._writes_gradient:
                 part.add_to(self._dense_gradient(position).zero_().numpy())
 
     def summed_gradient(self, position: int) -> Tensor | SparseVector:
@@ -152,10 +148,8 @@ class GpuUpdateWriter(UpdateWriter):
     With `uses_nccl`, the all-reduce of a dense bucket has left its sum in the gradient.
     """
 
-    def __init__(
-        self, flat: FlatModel, gives: Literal["update", "gradient"], *, uses_nccl: bool
-    ) -> None:
-        super().__init__(flat, gives)
+    def __init__(self, flat: FlatModel, route: GradientRoute, *, uses_nccl: bool) -> None:
+        super().__init__(flat, route)
         self._uses_nccl = uses_nccl
         self._pending: list[tuple[np.ndarray, np.ndarray]] = []
         """The (indices, values) pairs of a user's collective, which works on the host."""

@@ -14,6 +14,7 @@ from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk.gradient_route import GradientRoute
 from hpctrain.exchange.topk.update_writer import GpuUpdateWriter
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
@@ -130,7 +131,8 @@ def test_updates_are_written_to_a_vector_without_a_host_view():
     results = [(np.array([0, 3]), np.array([1.0, 2.0], np.float32))]
     collective = SimpleNamespace(results=lambda step, bucket: results)
     first, second = SimpleNamespace(index=0, start=2, stop=8), SimpleNamespace(start=8, stop=10)
-    writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), "update", uses_nccl=False)
+    route = GradientRoute("vector", "weights", overwrites_residual=False)
+    writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), route, uses_nccl=False)
     writer.begin_step()
     writer.write_sparse(first, [SimpleNamespace(layout=first, sparse=collective)], step=0)
     writer.write_dense(second, [SimpleNamespace(layout=second, sum_N=np.ones(2, np.float32))])

@@ -172,7 +172,7 @@ def test_the_residual_is_not_copied():
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         buffer_ids = []
         with attach(model, optimizer, exchange(), comm) as sync:
-            (shard,) = sync._reducer.exchange._shards.local
+            (shard,) = sync._reducer.exchange._shards.own.values()
             for passes in (1, 1, 1, 1, 3, 1, 2, 1):
                 for step in range(passes):
                     (model[0] * gradient_for(comm.rank, step)[0]).sum().backward()

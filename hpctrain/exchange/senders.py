@@ -1,35 +1,33 @@
-"""The groups of ranks that compress one common sum of their gradients, for top-k and int4."""
+"""The senders of top-k and int4: the nodes or ranks that each compress one gradient."""
 
 from __future__ import annotations
 
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 
 N_PHASE_COMMS = 4
-"""Number of communicators between groups: one for each of up to three phases of a sparse collective
-(`bucket_pipeline.py`), and the last for dense all-reduces.
+"""Number of communicators between senders: one for each of up to three phases of a sparse
+collective (`bucket_pipeline.py`), and the last for dense all-reduces.
 """
 
 
-class CompressionGroups:
-    """Divides the ranks into groups that sum their gradients before compressing them.
+class Senders:
+    """Divides the ranks into senders, whose ranks sum their gradients before compressing them.
 
-    It also holds the communicators within and between these groups.
-
-    A group is a node or a single rank. Its gradient is split into as many shards as the smallest
-    group has ranks. Rank p of a group works on shard p, together with rank p of the other groups.
-    On nodes with more ranks, the extra ranks have no shard and only read the results. Construction
-    is collective.
+    A sender is a node or a single rank. Its gradient is split into as many shards as the smallest
+    sender has ranks. Rank p of a sender works on shard p, together with rank p of the others. On
+    nodes with more ranks, the extra ranks have no shard and only read the results. Construction is
+    collective.
 
     Args:
         comm: All ranks. Splits of it are used, with a separate traffic counter.
-        by_node: Make each node a group; otherwise each rank is one.
+        by_node: Make each node a sender; otherwise each rank is one.
 
     Attributes:
-        count: The number of groups, M in the formulas.
-        index: The number of this rank's group.
+        count: The number of senders, M in the formulas.
+        index: The number of this rank's sender.
         shard_id: The shard that this rank works on, or None.
-        intra_comm: The ranks of this group.
-        inter_comm: The ranks that work on the same shard, one of each group.
+        intra_comm: The ranks of this sender.
+        inter_comm: The ranks that work on the same shard, one of each sender.
     """
 
     def __init__(self, comm: Communicator, *, by_node: bool) -> None:
@@ -56,8 +54,8 @@ class CompressionGroups:
             self.index = comm.rank
             self.n_shards = 1
 
-        rank_in_group = self.intra_comm.rank
-        self.shard_id = rank_in_group if rank_in_group < self.n_shards else None
+        rank_in_sender = self.intra_comm.rank
+        self.shard_id = rank_in_sender if rank_in_sender < self.n_shards else None
         self.phase_comms = [self.inter_comm.duplicate() for _ in range(N_PHASE_COMMS)]
 
     def report_bytes_sent(self, ledger: TrafficCounter, seconds: float) -> None:
