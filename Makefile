@@ -37,8 +37,8 @@ export CXX
 endif
 
 .PHONY: help setup demo test test-slow unit ranks test-runs trainings faults test-frameworks \
-  test-checks test-oldest test-studies cluster-smoke test-cluster test-release gpu lint \
-  check docs format horovod clean
+  test-checks test-oldest test-compiler test-debian test-studies cluster-smoke test-cluster \
+  test-release gpu lint check docs format horovod clean
 
 help: ## List the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | sed -E 's/^([a-z-]+):.*## /  make \1\t/' | expand -t 24
@@ -68,7 +68,7 @@ test-slow: setup ## Run CI's other tests of these two folders, ranks also with 1
 test-release: ## Run all tests: CI, the cases that it leaves out, and the cluster (root, hours)
 	@.ci/run
 	@$(MAKE) unit ranks test-runs test-frameworks TIER=release --jobs=1
-	@$(MAKE) test-cluster
+	@$(MAKE) test-cluster test-debian --jobs=1
 
 unit: setup ## Run the tests of one process, WORKERS=2 at a time (0: none beside the first)
 	@$(ONE_THREAD) $(PYTEST) tests/unit $(SELECT) -n $(WORKERS) --dist worksteal $(ARGS)
@@ -94,6 +94,12 @@ test-checks: setup ## Run the tests of the checks that read a script's frames an
 
 test-oldest: setup ## Stop and resume a script with the oldest Python and dependencies (needs micromamba)
 	@$(BIN)/python tools/check_oldest_versions.py
+
+test-compiler: setup ## Check Horovod's patched source with the newest GCC (needs micromamba)
+	@$(BIN)/python tools/check_horovod_source.py
+
+test-debian: setup ## Run the README's commands on the newest stable Debian, as an ordinary user (root)
+	@HPCTRAIN_DATA=$${HPCTRAIN_DATA:-../shared/data} tools/readme_on_debian
 
 # Ranks always see a terminal under Open MPI, so color is decided out here.
 ranks: setup ## Run the tests under mpirun with 1, 2, 3 and 4 ranks (SIZES="2 4" for fewer)
