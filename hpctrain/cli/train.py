@@ -46,6 +46,7 @@ def train(
     """
     from hpctrain.config.loader import load_config
     from hpctrain.control.memory_reuse import may_reuse_memory
+    from hpctrain.transport.horovod_on_demand import allow_on_demand
     from hpctrain.units import parse_duration_option
 
     if walltime is not None:
@@ -58,6 +59,7 @@ def train(
 
     gc.freeze()
     gc.enable()
+    allow_on_demand()
 
     options = parse_start_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)
     options = replace(options, reuse_memory=may_reuse_memory())

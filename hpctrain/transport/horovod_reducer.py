@@ -9,8 +9,9 @@ Tensor fusion joins the buckets that happen to be ready together, which changes 
 additions. With it, equal inputs gave several bit patterns at 3 ranks.
 
 Horovod's thread negotiates once in every cycle, even if no bucket is ready, and spins in MPI until
-the other ranks' threads join in. On CPUs, that takes a core from the model. So a large gradient,
-whose step is long anyway, gets a long cycle (`choose_long_cycle_s`).
+the other ranks' threads join in. On CPUs, that takes a core from the model. So `hpctrain train`
+runs the thread on demand (`horovod_on_demand.py`). Elsewhere a large gradient, whose step is long
+anyway, gets a long cycle (`choose_long_cycle_s`).
 
 All reducers of a process share one Horovod runtime. A reducer that finds Horovod not running starts
 it on its own ranks only. So each node or group of a job has a Horovod of its own, whose polling
@@ -37,11 +38,12 @@ from typing import Any, ClassVar
 import torch
 import torch.distributed as dist
 
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, warn_user
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.communicator_base import time_communication
 from hpctrain.transport.failure_detection.io_progress_detection import exclude_threads_from_monitor
 from hpctrain.transport.half_allreduce import BucketOrderChecker, WireDtype, cast_to_cached_buffer
+from hpctrain.transport.horovod_on_demand import OnDemandMode, is_on_demand_allowed
 from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.openmpi_tuning import find_loaded_library
 
@@ -82,6 +84,9 @@ class _HorovodState:
     """False if a cycle time was given; see `_shutdown_horovod_if_unused`."""
     long_cycle_s = 0.0
     """The cycle time if `choose_long_cycle_s` determined it, or else 0."""
+    on_demand: OnDemandMode | None = None
+    """Set while Horovod's thread runs on demand."""
+    has_warned_of_old_build = False
     open_reducers = 0
     next_id = 0
     """Prefix of the next reducer's tensor names, since Horovod identifies a tensor by its name."""
@@ -121,6 +126,9 @@ class _HorovodSumHandle:
 
     def wait(self) -> None:
         # synchronize() spins, and would take the core from the thread that it waits for.
+        if _HorovodState.on_demand:
+            _HorovodState.on_demand.sleep_until(self.test)
+            return
         pause_s = max(_POLL_S, _HorovodState.long_cycle_s / _POLLS_PER_LONG_CYCLE)
         while not self.test():
             time.sleep(pause_s)
@@ -138,7 +146,7 @@ class HorovodReducer:
         names: One name per bucket, shown in Horovod's stall messages.
         wire_dtype: "native", "float16" (rounded before the sum; Horovod adds in float32 and rounds
             at each step of the ring) or "bfloat16".
-        stall_check_s: Horovod warns after waiting this long for a rank; None disables it.
+        stall_check_s: A polling Horovod warns after waiting this long for a rank; None disables it.
         device: The device of the buckets.
         gradient_bytes: The size of all buckets together, for `choose_long_cycle_s`.
 
@@ -207,8 +215,9 @@ class HorovodReducer:
         _HorovodState.next_id = self._id + 1
 
         if not self._hvd.is_initialized():
+            on_demand = _choose_on_demand(self._hvd, comm, device)
             long_cycle_s = choose_long_cycle_s(gradient_bytes, device)
-            _init_horovod(self._hvd, ranks, [], stall_check_s, long_cycle_s)
+            _init_horovod(self._hvd, ranks, [], stall_check_s, long_cycle_s, on_demand)
         self._process_set = _find_process_set(self._hvd, ranks)
         if self._process_set is None:
             raise BackendError(
@@ -323,6 +332,31 @@ class HorovodReducer:
             _shutdown_horovod_if_unused(self._hvd)
 
 
+def _choose_on_demand(
+    hvd: ModuleType, comm: Communicator, device: torch.device
+) -> OnDemandMode | None:
+    """Return the on-demand mode if all of a new Horovod's ranks can use it. Collective."""
+    wants_polling = _CYCLE_ENV in os.environ or os.environ.get(_DYNAMIC_SETS_ENV) == "1"
+    # On GPUs the thread takes no core from the model, and the mode is untested.
+    is_wanted = is_on_demand_allowed() and device.type == "cpu" and not wants_polling
+    try:
+        mode = OnDemandMode(hvd.mpi_ops.mpi_lib.__file__)
+    except AttributeError:
+        mode = None
+    wanted, patched = zip(*comm.allgather_json((is_wanted, mode is not None)), strict=True)
+    if not all(wanted):
+        return None
+    if all(patched):
+        return mode
+    if _world_comm().rank == 0 and not _HorovodState.has_warned_of_old_build:
+        _HorovodState.has_warned_of_old_build = True
+        warn_user(
+            "this Horovod polls on the cores that compute, which slows short steps. Run "
+            "`hpctrain horovod` again, or rebuild the image, to get one that wakes on demand"
+        )
+    return None
+
+
 def _describe_algorithm(comm: Communicator, ranks: _Ranks) -> str:
     """Describe MPI's all-reduce, and how Horovod runs on these world ranks. Local."""
     from hpctrain.transport.mpi import describe_horovod_allreduce
@@ -332,6 +366,7 @@ def _describe_algorithm(comm: Communicator, ranks: _Ranks) -> str:
         description += f", in a process set of {comm.size} ranks"
     elif comm.size < _world_comm().size:
         description += f", in a Horovod of {comm.size} ranks"
+    description += ", on demand" if _HorovodState.on_demand else ", polling"
 
     fusion_bytes = os.environ.get(_FUSION_ENV, "0")
     if fusion_bytes != "0":
@@ -407,6 +442,7 @@ def _init_horovod(
     sets: Sequence[_Ranks],
     stall_check_s: float | None,
     long_cycle_s: float = 0.0,
+    on_demand: OnDemandMode | None = None,
 ) -> None:
     """Start Horovod on these ranks, with these process sets. Collective over `ranks`."""
     world = _world_comm()
@@ -420,10 +456,13 @@ def _init_horovod(
         os.environ["HOROVOD_STALL_CHECK_DISABLE"] = "0"
         os.environ["HOROVOD_STALL_CHECK_TIME_SECONDS"] = str(max(1, round(stall_check_s)))
     os.environ["HOROVOD_STALL_SHUTDOWN_TIME_SECONDS"] = "0"  # the watchdog ends a run that hangs
-    if long_cycle_s and _CYCLE_ENV not in os.environ:
+    _HorovodState.on_demand = on_demand
+    if on_demand:
+        on_demand.switch_on()
+    elif long_cycle_s and _CYCLE_ENV not in os.environ:
         os.environ[_CYCLE_ENV] = f"{long_cycle_s * 1000:.0f}"
         _HorovodState.long_cycle_s = long_cycle_s
-    if is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
+    elif is_world and world.topology.n_nodes == 1:  # a poll is an all-reduce: costly across nodes
         os.environ.setdefault(_CYCLE_ENV, _CYCLE_MS)
     _HorovodState.can_restart = _CYCLE_ENV not in os.environ
     _HorovodState.dynamic_sets = os.environ.get(_DYNAMIC_SETS_ENV) == "1"
@@ -455,6 +494,7 @@ def _shutdown_horovod_if_unused(hvd: ModuleType) -> None:
     if started_by_hpctrain and is_unused and _HorovodState.can_restart:
         hvd.shutdown()
         _HorovodState.ranks = ()
+        _HorovodState.on_demand = None
         _HorovodState.sets.clear()
 
 

@@ -69,6 +69,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "http_proxy https_proxy no_proxy": "The proxy settings for downloads by `hpctrain data`.",
         "CXX": "The C++ compiler with which `hpctrain horovod` builds Horovod.",
         "HOROVOD_NCCL_HOME": "The NCCL installation that `hpctrain horovod` builds against.",
+        "HOROVOD_CYCLE_TIME": "Horovod's polling interval in milliseconds. If you set this "
+        "variable, Horovod polls instead of running on demand.",
         "HOROVOD_FUSION_THRESHOLD": "The size of Horovod's tensor fusion buffer. If this variable "
         "is not set, hpctrain sets it to `0`. With any other value, the sums of gradients can "
         "differ between runs.",

@@ -1,4 +1,4 @@
-"""Horovod restarts and process sets, each tested in a separate process."""
+"""Horovod's restarts, process sets and on-demand mode, each tested in a separate process."""
 
 from __future__ import annotations
 
@@ -108,3 +108,92 @@ print("done")
 def test_horovod_works_on_changing_subsets_of_the_ranks(run_ranks):
     done = run_ranks(3, "-c", PARTS, env={"HOROVOD_DYNAMIC_PROCESS_SETS": "0"})
     assert (done.returncode, done.stdout.count("done")) == (0, 3), done.stderr
+
+
+ON_DEMAND = """
+import os, time, torch
+import horovod.torch as hvd
+from hpctrain.transport import horovod_on_demand, horovod_reducer, mpi
+from hpctrain.transport.topology import Topology
+
+world = mpi.start()
+world.topology = Topology.from_node_labels([0, 0, 1])  # a polling Horovod can restart there
+
+
+def start(mode):
+    reducer = horovod_reducer.HorovodReducer(world, names=["a", "b"])
+    assert reducer.algorithm.endswith(mode), reducer.algorithm
+    return reducer
+
+
+def check_sums(reducer, late_rank):
+    buckets = [torch.full((3,), world.rank + 10.0 * index) for index in range(2)]
+    for index, bucket in enumerate(buckets):
+        time.sleep(0.02 * (world.rank == late_rank))
+        reducer.start_bucket_reduce(index, bucket)
+    reducer.wait_for_all_buckets()
+    assert [bucket[0].item() for bucket in buckets] == [3.0, 33.0]
+
+
+def check_and_close(mode):
+    reducer = start(mode)
+    check_sums(reducer, late_rank=0)
+    reducer.close()
+
+
+check_and_close("polling")  # as in a script
+horovod_on_demand.allow_on_demand()
+reducer = start("on demand")
+for late_rank in range(3):
+    check_sums(reducer, late_rank)
+
+# No cycle runs while no rank has a tensor, nor while only some have one.
+wait_for_cycle = horovod_reducer._HorovodState.on_demand._wait_for_cycle
+n_cycles = wait_for_cycle(0, 0)
+if world.rank == 0:
+    request = hvd.allreduce_async(torch.ones(1), name="early", op=hvd.Sum)
+time.sleep(0.2)
+assert wait_for_cycle(0, 0) <= n_cycles + 1  # the last sum's cycle may have been ending
+world.barrier()
+if world.rank != 0:
+    request = hvd.allreduce_async(torch.ones(1), name="early", op=hvd.Sum)
+assert hvd.synchronize(request).item() == 3
+assert not [name for name in os.environ if "DEMAND" in name or "CYCLE" in name]
+
+# One rank's shutdown fails the others' sums, instead of leaving them waiting.
+if world.rank != 1:
+    try:
+        hvd.allreduce(torch.ones(1), name="without rank 1")
+    except Exception:
+        print("failed")
+reducer.close()
+
+# A Horovod that somebody else starts has idle cycles again, which join needs.
+world.barrier()
+hvd.init()
+if world.rank != 2:
+    assert hvd.allreduce(torch.ones(1), op=hvd.Sum).item() == 2
+hvd.join()
+hvd.shutdown()
+
+patched = horovod_reducer.OnDemandMode
+if world.rank == 2:
+    horovod_reducer.OnDemandMode = lambda path: None.missing  # a build without the patch
+for _ in range(2):
+    check_and_close("polling")
+horovod_reducer.OnDemandMode = patched
+check_and_close("on demand")
+if world.rank == 1:
+    os.environ["HOROVOD_CYCLE_TIME"] = "1"
+check_sums(start("polling"), late_rank=1)
+print("done")
+"""
+
+
+@pytest.mark.slow
+@needs_horovod
+def test_horovod_runs_on_demand_only_if_all_ranks_can(run_ranks):
+    done = run_ranks(3, "-c", ON_DEMAND, env={"HOROVOD_DYNAMIC_PROCESS_SETS": "0"})
+    assert (done.returncode, done.stdout.count("done")) == (0, 3), done.stderr
+    assert done.stdout.count("failed") == 2
+    assert done.stderr.count("Run `hpctrain horovod` again") == 1
