@@ -24,6 +24,7 @@ from hpctrain.state import Placed, State
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.control_allreduce import (
+    LockstepStatsAllreduce,
     MaxReducedFlags,
     StepStatsAllreduce,
     SummedStepStats,
@@ -168,10 +169,10 @@ class ControlPlane:
         self._replica_sums = SummedStepStats()
         self._replica_maxima = MaxReducedFlags()
 
-        self._replica_message = StepStatsAllreduce(replicas.replica_comm.duplicate())
-        self._world_message = self._replica_message
-        if replicas.n_replicas > 1:
-            self._world_message = StepStatsAllreduce(comm.duplicate())
+        self._replica_message = LockstepStatsAllreduce(replicas.replica_comm.duplicate())
+        self._world_message = StepStatsAllreduce(comm.duplicate())
+        self.reduces_every_step = replicas.n_replicas == 1
+        """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
         self._accumulated = SummedStepStats()
         """This rank's sums since it started its last all-reduce over all ranks."""
         self._in_flight = SummedStepStats()
@@ -180,11 +181,6 @@ class ControlPlane:
         self.covered_steps: tuple[int, int] | None = None
         """The first and last step of the newest sums, if these arrive an interval late."""
         self._poller = StopRequestAllreducer(self._world_message, synchronous=False)
-
-    @property
-    def reduces_every_step(self) -> bool:
-        """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
-        return self._world_message is self._replica_message
 
     def start_allreduce(self, sums: SummedStepStats, maxima: MaxReducedFlags) -> None:
         """Start a non-blocking all-reduce of this step's loss, counters and stop request.
@@ -200,7 +196,7 @@ class ControlPlane:
             and self._world_message.has_pending_allreduce
             and not self._world_message.test()
         )
-        self._replica_message.start_sum_and_max(sums, replace(maxima, pending=float(pending)))
+        self._replica_message.start(sums, replace(maxima, pending=float(pending)))
 
     def wait_for_replica_sums(self) -> tuple[SummedStepStats, SummedStepStats]:
         """Wait for the all-reduce of this step's loss and sample counts.

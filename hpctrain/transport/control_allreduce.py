@@ -1,10 +1,10 @@
-"""The two small per-step all-reduces by which all ranks agree on what to do next.
+"""The small per-step all-reduce by which all ranks agree on what to do next.
 
 Each rank contributes a few numbers to be summed (its losses, a non-finite flag, its seconds and
 bytes) and a few to be maximized (a stop request, the state of its checkpoint writer). Decisions use
-the reduced values, which are identical on all ranks. Both all-reduces start before the step waits
-for its gradients and complete before the update. They run on a dedicated communicator, so they
-overlap with the gradient exchange.
+the reduced values, which are identical on all ranks. The all-reduce starts before the step waits
+for its gradients and completes before the update. It runs on a dedicated communicator, so it
+overlaps with the gradient exchange.
 
 The sums also carry the ranks' squared gradient norms, so the gradient diversity of a dense exchange
 needs no all-reduce of its own (`noise/noise_scale_estimate.py`).
@@ -12,7 +12,7 @@ needs no all-reduce of its own (`noise/noise_scale_estimate.py`).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
 import numpy as np
 
@@ -185,3 +185,42 @@ class StepStatsAllreduce:
         """Return the list of ranks on which `condition` is true. Collective."""
         conditions = self._comm.allgather_json(condition)
         return [rank for rank, holds in enumerate(conditions) if holds]
+
+
+class LockstepStatsAllreduce:
+    """Shares the sums and the maxima of ranks that all wait for them in every step.
+
+    The flags seldom change, so the sum only counts the ranks whose flags have changed. Unless there
+    is one, the last maxima still hold, and a step needs no second all-reduce. The seconds, which
+    always change, are those of the first rank.
+
+    Args:
+        comm: A communicator that nothing else uses.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._flags_message = StepStatsAllreduce(comm)
+        self._message = np.zeros(len(fields(SummedStepStats)) + 2, dtype=np.float64)
+        self._handle: AsyncOpHandle | None = None
+        self._own_flags = MaxReducedFlags()
+        self._max_flags = MaxReducedFlags()
+
+    def start(self, sums: SummedStepStats, flags: MaxReducedFlags) -> None:
+        """Start the all-reduce of this rank's values, without blocking. Collective."""
+        seconds = flags.seconds if self._comm.rank == 0 else 0.0
+        flags = replace(flags, seconds=0.0)
+        self._message[:] = [*vars(sums).values(), seconds, flags != self._own_flags]
+        self._own_flags = flags
+        self._handle = self._comm.iallreduce(self._message)
+
+    def wait(self) -> tuple[SummedStepStats, MaxReducedFlags]:
+        """Return the sums of the statistics and the maxima of the flags. Collective."""
+        assert self._handle is not None, "wait() without start()"
+        self._handle.wait()
+        self._handle = None
+        *sums, seconds, n_changed = self._message.tolist()
+        if n_changed:
+            self._flags_message.start_max_allreduce(self._own_flags)
+            self._max_flags = self._flags_message.wait_max_allreduce() or self._max_flags
+        return SummedStepStats(*sums), replace(self._max_flags, seconds=seconds)

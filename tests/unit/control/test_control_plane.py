@@ -12,7 +12,11 @@ from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.control_allreduce import MaxReducedFlags, SummedStepStats
+from hpctrain.transport.control_allreduce import (
+    LockstepStatsAllreduce,
+    MaxReducedFlags,
+    SummedStepStats,
+)
 from hpctrain.transport.threads import run_threads
 from tests.support.recorded import lines
 from tests.support.trained import trained
@@ -49,6 +53,26 @@ def test_a_stop_reaches_all_replicas_within_seconds_or_two_steps(step_s, late):
     assert REQUESTED_AT < stopped_at <= REQUESTED_AT + late
     assert losses == 3 * STEPS, "the sums keep their pace, whatever a step takes"
     assert steps == [*range(2 * REDUCE_EVERY_STEPS, STEPS, REDUCE_EVERY_STEPS), STEPS]
+
+
+def test_a_step_has_a_second_allreduce_only_if_a_flag_changes():
+    stop_codes = [(0, 0), (0, 0), (2, 5), (2, 5), (2, 0), (0, 0), (0, 0)]
+
+    def run(comm):
+        operations = []
+        start = comm.iallreduce
+        comm.iallreduce = lambda buffer, op="sum": operations.append(op) or start(buffer, op)
+        message = LockstepStatsAllreduce(comm)
+        for codes in stop_codes:
+            flags = MaxReducedFlags(codes[comm.rank], seconds=7.0 + comm.rank)
+            message.start(SummedStepStats(loss=1.0), flags)
+            assert message.wait() == (
+                SummedStepStats(loss=2.0),
+                MaxReducedFlags(max(codes), seconds=7.0),
+            )
+        return operations.count("sum"), operations.count("max")
+
+    assert run_threads(2, run) == [(7, 3)] * 2
 
 
 APART = {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 4}]}
