@@ -109,12 +109,6 @@ class BatchTable(KindConfig):
 
     def check_initial_size(self) -> None:
         """Raise `ValueError` if the other sizes contradict the initial batch size."""
-        if self.micro_batch is not None and self.micro_batch > self.largest:
-            key = "batch_max" if self.adaptive else "batch_global"
-            raise ValueError(
-                f"micro_batch = {self.micro_batch} is more than {key} = {self.largest}; a rank "
-                "never has so many samples at once, so lower or remove micro_batch"
-            )
 
     @model_validator(mode="after")
     def _check_measurement_enabled(self) -> BatchTable:
@@ -229,7 +223,6 @@ class AdaptiveTable(BatchTable):
 
     def check_initial_size(self) -> None:
         """Raise `ValueError` if the initial batch size is outside the bounds."""
-        super().check_initial_size()
         if self.batch_max < self.batch_global:
             raise ValueError(
                 f"batch_max = {self.batch_max} is below the starting size, batch_global = "

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.compat.stored_config import complete_saved_data, list_verbatim_keys
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.diff import ConfigChange, diff_configs
@@ -148,6 +149,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
     before = with_saved_class_labels(trained.run, run)
+    requested = keep_micro_batch(requested, trained.run)
     changed = diff_configs(before, with_saved_defaults(requested.run, run))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
     if length_changed and not _has_trained_long_enough(status, requested.run.train):

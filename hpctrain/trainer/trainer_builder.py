@@ -16,12 +16,14 @@ from typing import Any
 
 import torch
 
+from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.compat.replaced_example import replaced_example_warning
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.resume_check import (
     describe_kept_forecast,
     find_run_config,
     is_run_complete,
+    load_checkpoint_config,
     with_saved_defaults,
 )
 from hpctrain.config.run_config import Run
@@ -248,6 +250,11 @@ def build_run_manager(
             if comm.rank == 0 and (kept := describe_kept_forecast(loaded.run, resumed)):
                 warn_user(kept)
             loaded = replace(loaded, run=resumed)
+            saved = load_checkpoint_config(claimed_run.folder.path, config_toml="")
+            loaded = keep_micro_batch(loaded, saved)
+            if comm.rank == 0 and loaded.run is not resumed:
+                size = loaded.run.batch.micro_batch
+                warn_user(f"this run keeps batch.micro_batch = {size}; use --set to change it")
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )

@@ -13,6 +13,7 @@ from hpctrain.cli.main import run_command_line
 from hpctrain.compat.replaced_example import replaced_example_warning
 from hpctrain.config.example_configs import EXAMPLES_DIR, render_example_config
 from hpctrain.config.loader import load_config
+from hpctrain.config.resume_check import is_run_complete
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -83,7 +84,27 @@ def test_a_run_of_the_file_without_micro_batch_resumes(
     for epochs, file in enumerate([released, released, FULL], start=1):
         train(load_config(file, [*settings, f"train.epochs={epochs}"]), run, 4, 2)
     assert [line["attempt"] for line in lines(run, "step")] == [1, 2, 3]
-    assert load_config(run / "config.toml").run.batch.micro_batch == 32
+    assert load_config(run / "config.toml").run.batch.micro_batch == (32 if overrides else 128)
+
+
+def test_a_run_of_the_file_with_smaller_micro_batches_keeps_them(tmp_path, capfd):
+    released = RELEASED / "configs/full-0.9.0.toml"
+    settings = [*few_steps(tmp_path), "name=full"]
+    run = tmp_path / "run"
+    train(load_config(released, [*settings, "train.epochs=1"]), run, 1, 2)
+    train(load_config(FULL, [*settings, "train.epochs=2"]), run, 1, 2)
+    assert [line["passes"] for line in lines(run, "step")] == [2, 2]
+    assert capfd.readouterr().err.count("keeps batch.micro_batch = 32") == 1
+    assert is_run_complete(run, load_config(FULL, [*settings, "train.epochs=2"]))
+
+    train(load_config(FULL, [*settings, "train.epochs=3", "batch.micro_batch=128"]), run, 1, 2)
+    assert lines(run, "step")[-1]["passes"] == 1
+
+
+def test_the_example_still_takes_a_batch_below_its_micro_batch():
+    assert (
+        load_config(FULL, ["batch.batch_global=32", "batch.batch_max=64"]).run.batch.largest == 64
+    )
 
 
 @pytest.mark.parametrize(("release", "nodes"), [("0.5.0", 2), ("0.6.0", 4)])

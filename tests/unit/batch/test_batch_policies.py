@@ -321,12 +321,9 @@ def test_cosine_moves_by_its_factors_at_every_check():
     ("table", "message"),
     [
         ({"batch_global": 0}, "greater than or equal to 1"),
-        ({"batch_global": 8, "micro_batch": 9}, "more than batch_global = 8"),
-        ({"micro_batch": 129}, "more than batch_global = 128"),
         ({"kind": "goodput"}, "batch_max"),
         ({"kind": "goodput", "batch_max": 100}, "below the start"),
         ({"kind": "goodput", "batch_max": 200, "batch_min": 129}, "above the start"),
-        ({"kind": "goodput", "batch_max": 200, "micro_batch": 201}, "more than batch_max = 200"),
         ({"kind": "goodput", "batch_max": 200, "measure": "off"}, "contradict"),
         ({"kind": "goodput", "batch_max": 200, "efficiency_floor": 1.0}, "less than 1"),
         ({"kind": "adabatch", "batch_max": 200, "factor": 1.0}, "greater than 1"),

@@ -43,7 +43,7 @@ def test_every_example_with_a_policy_sets_micro_batch() -> None:
 @pytest.mark.parametrize("ranks", [8, 64, 128, 1024])
 def test_the_full_example_still_fits_many_ranks(ranks: int) -> None:
     run = load_config(EXAMPLES_DIR / "full.toml", [f"batch.batch_global={max(ranks, 128)}"]).run
-    assert run.batch.micro_for(ranks) == 32
+    assert run.batch.micro_for(ranks) == 128
     assert job_layout_warnings(run, ranks // 2, 2) == []
 
 

@@ -1,0 +1,30 @@
+"""Lets a run that began with the example `full` of 0.8.0 or 0.9.0 keep its micro-batch size.
+
+Another size would round the gradient differently, so the resume would not be bitwise identical.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.run_config import Run
+
+_EARLIER_SIZE = 32
+_PRESENT_SIZE = 128
+
+
+def keep_micro_batch(requested: LoadedConfig, saved: Run | None) -> LoadedConfig:
+    """Return `requested`, but with the saved size if only the example's change has replaced it.
+
+    The example is recognized by its model and data, because users and `submit` copy the file.
+    """
+    run = requested.run
+    if saved is None or requested.origins.get(("batch", "micro_batch")) == "--set":
+        return requested
+    is_example = (run.model.kind, run.data.kind) == ("cnn", "idx")
+    sizes = saved.batch.micro_batch, run.batch.micro_batch
+    if not is_example or sizes != (_EARLIER_SIZE, _PRESENT_SIZE):
+        return requested
+    batch = run.batch.model_copy(update={"micro_batch": _EARLIER_SIZE})
+    return replace(requested, run=run.model_copy(update={"batch": batch}))
