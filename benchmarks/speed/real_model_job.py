@@ -1,4 +1,4 @@
-"""The models, the data and the plain PyTorch loops that `real_model_step` times."""
+"""The models, the data and the plain PyTorch loops that `real_model_step` and `short_step` time."""
 
 from __future__ import annotations
 
@@ -21,10 +21,16 @@ from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
-from benchmarks.speed.real_model_step import CLIP_NORM, LR, MODELS, STEPS_ENV, WARMUP_STEPS
+from benchmarks.speed.real_model_step import CLIP_NORM, LR, MODELS, STEPS_ENV
 
-STEPS = WARMUP_STEPS + int(os.environ.get(STEPS_ENV, "1")) + 1
-"""The start of the last step ends the timing."""
+READINGS = int(os.environ.get(STEPS_ENV, "1"))
+
+
+class Rows(TensorDataset):
+    """Gives a whole batch at once, so that no way pays for collating single samples."""
+
+    def __getitems__(self, rows: list[int]) -> list[tuple[Tensor, ...]]:
+        return list(zip(*(tensor[rows] for tensor in self.tensors), strict=True))
 
 
 def samples(name: str) -> tuple[TensorDataset, TensorDataset]:
@@ -33,10 +39,30 @@ def samples(name: str) -> tuple[TensorDataset, TensorDataset]:
     if name == "resnet50":
         inputs = torch.randn(64, 3, 224, 224, generator=generator)
         targets = torch.randint(1000, (64,), generator=generator)
+    elif name == "cnn":
+        inputs = torch.randn(8000, 1, 28, 28, generator=generator)
+        targets = torch.randint(10, (8000,), generator=generator)
+    elif name == "gpt":
+        inputs = torch.randint(96, (8000, 64), generator=generator)
+        targets = inputs
     else:
         inputs = torch.randint(50000, (256, 128), generator=generator)
         targets = inputs
-    return TensorDataset(inputs, targets), TensorDataset(inputs[:1], targets[:1])
+    return Rows(inputs, targets), Rows(inputs[:1], targets[:1])
+
+
+def build_small_model(name: str) -> nn.Module:
+    """Return the CNN of configs/full.toml, or a transformer with four layers of width 96."""
+    layers: list[nn.Module] = []
+    if name == "cnn":
+        for before, after in pairwise((1, 16, 32)):
+            layers += [nn.Conv2d(before, after, 3, padding=1), nn.ReLU(True), nn.MaxPool2d(2)]
+        head = [nn.Linear(1568, 192), nn.ReLU(True), nn.Linear(192, 10)]
+        return nn.Sequential(*layers, nn.Flatten(), *head)
+    for _ in range(4):
+        options = {"batch_first": True, "norm_first": True}
+        layers.append(nn.TransformerEncoderLayer(96, 4, 384, 0.0, **options))
+    return nn.Sequential(nn.Embedding(96, 96), *layers, nn.Linear(96, 96))
 
 
 def read_cpu_seconds() -> dict[str, float]:
@@ -55,29 +81,45 @@ class TimedModel(nn.Module):
     """A model that reports the time between its training passes, so all ways are timed alike."""
 
     def __init__(self, spec: object = None, name: str = "") -> None:
-        import transformers
-
         super().__init__()
-        model = MODELS[name]
-        self.net = getattr(transformers, model.architecture).from_pretrained(model.repository)
+        self._model = model = MODELS[name]
+        if model.repository:
+            import transformers
+
+            self.net = getattr(transformers, model.architecture).from_pretrained(model.repository)
+        else:
+            self.net = build_small_model(name)
         self.train()
+        self._timed_steps = -model.warmup_steps
         self._readings: list[dict[str, float]] = []
 
     def per_sample_loss(self, inputs: Tensor, targets: Tensor) -> Tensor:
         if self.training and torch.is_grad_enabled():
-            self._readings.append({"step_s": time.perf_counter()} | read_cpu_seconds())
-            if len(self._readings) == STEPS:
-                self._report()
-        loss: Tensor = self.net(inputs, labels=targets).loss
-        return loss.expand(len(inputs))
+            self._begin_step()
+        if self._model.repository:
+            loss: Tensor = self.net(inputs, labels=targets).loss
+            return loss.expand(len(inputs))
+        if inputs.dim() == 4:  # channels-last, as in the built-in CNN
+            inputs = inputs.as_strided(inputs.shape, (784, 1, 28, 1))
+        scores = self.net(inputs).flatten(0, -2)
+        losses = nn.functional.cross_entropy(scores, targets.flatten(), reduction="none")
+        return losses.view(len(inputs), -1).mean(1)
 
     forward = per_sample_loss
 
+    def _begin_step(self) -> None:
+        if self._timed_steps >= 0 and self._timed_steps % self._model.steps_per_reading == 0:
+            self._readings.append({"step_s": time.perf_counter()} | read_cpu_seconds())
+            if len(self._readings) == READINGS + 1:
+                self._report()
+        self._timed_steps += 1
+
     def _report(self) -> None:
-        steps = list(pairwise(self._readings[WARMUP_STEPS:]))
+        intervals = list(pairwise(self._readings))
         result = {}
         for key in self._readings[0]:
-            result[key] = statistics.median(end[key] - start[key] for start, end in steps)
+            seconds = statistics.median(end[key] - start[key] for start, end in intervals)
+            result[key] = seconds / self._model.steps_per_reading
         result["peak_mib"] = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
         os.write(1, f"RESULT {json.dumps(result)}\n".encode())
 
@@ -99,7 +141,8 @@ def train(name: str, way: str, address: str) -> None:
 
     model: Any = TimedModel(name=name)
     optimizer: Any = make_optimizer(name, model)
-    steps: Iterable[int] = range(STEPS)
+    n_steps = MODELS[name].count_steps(READINGS)
+    steps: Iterable[int] = range(n_steps)
     uses_horovod = way in ("horovod", "horovod16")
     if uses_horovod:
         import horovod.torch as hvd
@@ -116,7 +159,7 @@ def train(name: str, way: str, address: str) -> None:
         from hpctrain.exchange import Topk
 
         model = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        steps = hpctrain.track(model, optimizer, exchange=Topk()).steps(STEPS)
+        steps = hpctrain.track(model, optimizer, exchange=Topk()).steps(n_steps)
 
     data, _ = samples(name)
     for _ in steps:
@@ -133,6 +176,7 @@ def train(name: str, way: str, address: str) -> None:
             optimizer.step()
         if way == "plain":  # the ranks must compete for the cores until the last step
             distributed.barrier()
+    distributed.barrier()  # Gloo's hook may still be sending when the first rank exits
 
 
 if __name__ == "__main__":

@@ -57,6 +57,13 @@ class Model:
     architecture: str
     batch_per_rank: int
     optimizer: dict[str, Any]
+    warmup_steps: int = 2
+    steps_per_reading: int = 1
+    """The number of steps whose mean is one reading of the clocks."""
+
+    def count_steps(self, readings: int) -> int:
+        """Return the steps of a job; the start of the last one ends the timing."""
+        return self.warmup_steps + readings * self.steps_per_reading + 1
 
 
 @dataclass(frozen=True)
@@ -89,7 +96,6 @@ class Case:
 
 
 STEPS_ENV = "REAL_MODEL_STEPS"
-WARMUP_STEPS = 2
 LR = 1e-4
 CLIP_NORM = 2.0
 SGD = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 5e-4}
@@ -97,6 +103,9 @@ ADAMW = {"kind": "adamw", "weight_decay": 0.01}
 MODELS = {
     "resnet50": Model("microsoft/resnet-50", "ResNetForImageClassification", 2, SGD),
     "distilgpt2": Model("distilbert/distilgpt2", "GPT2LMHeadModel", 1, ADAMW),
+    # `short_step.py` times these, which have no pretrained weights.
+    "cnn": Model("", "", 40, SGD, warmup_steps=20, steps_per_reading=100),
+    "gpt": Model("", "", 2, ADAMW, warmup_steps=20, steps_per_reading=100),
 }
 WITH_PEERS = ("plain", "full", "powersgd", "horovod", "horovod16")
 CASES = {
@@ -146,7 +155,7 @@ model = {{kind="{JOB_MODULE}:TimedModel", args={{name="{job.model}"}}}}
 optimizer = {{{optimizer}, clip_norm={CLIP_NORM}}}
 lr = {{base={LR}}}
 batch = {{batch_global={model.batch_per_rank * job.layout.ranks}}}
-train = {{steps={WARMUP_STEPS + timed_steps + 1}, threads=1}}
+train = {{steps={model.count_steps(timed_steps)}, threads=1}}
 evaluate = {{every_epochs=0.0, batch=1}}
 checkpoint = {{at_end=false}}
 """
@@ -167,7 +176,7 @@ def rank_command(job: Job, address: str, args: argparse.Namespace) -> list[str]:
 
 def combine(parts: Sequence[Figures]) -> Figures:
     """Return the median times and the highest peak memory of several ranks or jobs."""
-    medians = {key: round(statistics.median(part[key] for part in parts), 3) for key in parts[0]}
+    medians = {key: round(statistics.median(part[key] for part in parts), 4) for key in parts[0]}
     return medians | {"peak_mib": max(part["peak_mib"] for part in parts)}
 
 
@@ -230,12 +239,17 @@ def download_model(model: Model) -> None:
         hf_hub_download(model.repository, name)
 
 
-def parse_arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    parser = make_parser(__doc__)
-    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
+def parse_arguments(
+    argv: Sequence[str] | None = None,
+    doc: str | None = __doc__,
+    cases: dict[str, Case] = CASES,
+    readings: int = 9,
+) -> argparse.Namespace:
+    parser = make_parser(doc)
+    parser.add_argument("--cases", nargs="+", choices=cases, default=list(cases))
     parser.add_argument("--ways", nargs="+", default=[], help="replaces the ways of each case")
     parser.add_argument("--repetitions", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=9, help="the timed steps of a job")
+    parser.add_argument("--steps", type=int, default=readings, help="the readings of a job")
     parser.add_argument("--set", action="append", default=[], help="KEY=VALUE for hpctrain train")
     parser.add_argument("--env", action="append", default=[], help="NAME=VALUE for all ranks")
     parser.add_argument("--verbose", action="store_true", help="print the output of the jobs")
@@ -246,13 +260,14 @@ def parse_arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     return args
 
 
-def main() -> None:
-    args = parse_arguments()
-    cases = {name: CASES[name] for name in args.cases}
+def run_cases(all_cases: dict[str, Case], args: argparse.Namespace) -> None:
+    """Run the chosen cases, and print and store their figures."""
+    cases = {name: all_cases[name] for name in args.cases}
     if args.ways:
         cases = {name: replace(case, ways=tuple(args.ways)) for name, case in cases.items()}
     for name in {case.model for case in cases.values()}:
-        download_model(MODELS[name])
+        if MODELS[name].repository:
+            download_model(MODELS[name])
 
     setup = describe_setup() | {"steps": args.steps, "set": args.set, "env": args.env}
     results = {}
@@ -273,11 +288,11 @@ def main() -> None:
 
     for name, result in results.items():
         for way, figures in result["ways"].items():
-            line = f"{name} {way}: {figures['step_s']:.3f} s, {figures['peak_mib']} MiB"
+            line = f"{name} {way}: {figures['step_s']:.4f} s, {figures['peak_mib']} MiB"
             if "over_plain" in figures:
                 line += f", {figures['over_plain']:.2f} times the plain loop"
             print(line)
 
 
 if __name__ == "__main__":
-    main()
+    run_cases(CASES, parse_arguments())
