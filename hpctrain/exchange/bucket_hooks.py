@@ -47,7 +47,8 @@ class ReadyBuckets:
         self._any_order = any_order
         self.order = list(range(len(buckets)))
         """The indices of the buckets, in the order in which they start in this step."""
-        self._is_started = bytearray(len(buckets))
+        self._has_started = bytearray(len(flat.parameters))
+        """For each parameter, 1 once the communication of its gradient has started."""
         has_sync_norm = any(isinstance(layer, nn.SyncBatchNorm) for layer in flat.module.modules())
         self._overlaps = not (has_sync_norm and flat.device.type == "cuda")
         self.armed = False
@@ -77,7 +78,7 @@ class ReadyBuckets:
                 for bucket in self._buckets
             ]
             self.order = sorted(range(len(ready_at)), key=ready_at.__getitem__)
-        self._is_started = bytearray(len(self._buckets))
+        self._has_started = bytearray(len(self._has_started))
         self.n_started = 0
         self._missing = [len(bucket.parameters) for bucket in self._buckets]
         self._has_gradient = bytearray(len(self._has_gradient))
@@ -99,7 +100,7 @@ class ReadyBuckets:
         for position in self._buckets_of:
             parameter = flat.parameters[position]
             is_missing = was_armed and not self._has_gradient[position]
-            if self._has_started(position):
+            if self._has_started[position]:
                 continue  # its part of the flat vector is being communicated
             if is_missing or not flat.owns_gradient(parameter):
                 flat.collect_gradient(parameter)
@@ -110,15 +111,11 @@ class ReadyBuckets:
         for hook in self._hooks:
             hook.remove()
 
-    def _has_started(self, position: int) -> bool:
-        """Return True if the communication of this parameter's gradient has started."""
-        return any(self._is_started[index] for index in self._buckets_of[position])
-
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
         """Note that a parameter has its gradient, and start the buckets that are now due."""
         assert isinstance(parameter, nn.Parameter)
         indices = self._buckets_of[position]
-        if self.armed and self._has_started(position):
+        if self.armed and self._has_started[position]:
             raise UsageError(
                 f"a gradient of {self._buckets[indices[0]].name} arrived after its all-reduce "
                 "had started: a layer is used in several reentrant checkpoints. Call "
@@ -146,5 +143,6 @@ class ReadyBuckets:
             if self._flat.on_ready is not None:
                 self._flat.on_ready(self._buckets[index].start, self._buckets[index].stop)
             self._start(index)
-            self._is_started[index] = 1
+            for position in self._buckets[index].parameters:
+                self._has_started[position] = 1
             self.n_started += 1

@@ -87,7 +87,10 @@ class BucketPipeline:
         self.awaited_bucket_index = -1
         """Index of the oldest unfinished bucket, or -1."""
         self._device = device
+        self._on_gpu = device is not None and device.type == "cuda"
         self._stream = stream
+        self._is_thread_busy = False
+        """True if the background thread has got a task since the last `finish`."""
         self.sequential = False
         """If True, `finish` runs and times the tasks one by one. Set it before the first `start`.
         """
@@ -106,10 +109,14 @@ class BucketPipeline:
             self._thread = Thread(target=self._run_thread, name="top-k buckets", daemon=True)
             self._thread.start()
 
-    def start(self, index: int, task: BucketTask) -> None:
-        """Submit a bucket's communication task without waiting for it."""
-        task = self._run_after_event(self._record_event(), task)
-        if self._thread and not self.sequential:
+    def start(self, index: int, task: BucketTask, *, after_backward: bool = False) -> None:
+        """Submit a bucket's task without waiting. With `after_backward`, `finish` follows soon."""
+        if self._on_gpu:
+            task = self._run_after_event(self._record_event(), task)
+        # After the backward pass, waking an idle thread would only add a delay on a CPU.
+        prefers_thread = self._is_thread_busy or self._on_gpu or not after_backward
+        if self._thread and not self.sequential and prefers_thread:
+            self._is_thread_busy = True
             self._queue.put((index, task))
         else:
             self._deferred.append((index, task))
@@ -121,7 +128,8 @@ class BucketPipeline:
         """
         if self._error is not None:
             raise self._error
-        if self._thread and not self.sequential:
+        if self._is_thread_busy:
+            self._is_thread_busy = False
             self._queue.put(_Command.FINISH_TASKS)
             with profile_marks.mark(profile_marks.COMMUNICATION):
                 self._drained.wait()
@@ -152,7 +160,7 @@ class BucketPipeline:
         self._wait_for_all_tasks()
 
     def _run_thread(self) -> None:
-        if self._device is not None and self._device.type == "cuda":
+        if self._on_gpu:
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
         if self._stream is None:
             self._thread_loop()
@@ -190,7 +198,7 @@ class BucketPipeline:
 
     def _record_event(self) -> torch.cuda.Event | None:
         """Return an event after the work on this thread's CUDA stream; None on a CPU."""
-        if self._device is None or self._device.type != "cuda":
+        if not self._on_gpu:
             return None
         event = torch.cuda.Event()
         event.record(torch.cuda.current_stream(self._device))
@@ -226,7 +234,8 @@ class BucketPipeline:
                 advanced = True
             if task.handle is not None:
                 phase_limit = min(phase_limit, task.phase)
-        self._drop_finished_tasks()
+        if advanced:
+            self._drop_finished_tasks()
         return advanced
 
     def _wait_for_all_tasks(self) -> None:

@@ -174,14 +174,16 @@ class RuleChain:
 
         Collective.
         """
-        with self._running_phase():
-            self._run_rules_in_phase("before_update", at)
+        if self._rules:
+            with self._running_phase():
+                self._run_rules_in_phase("before_update", at)
 
     def after_optimizer_step(self, at: TrainingStepInfo) -> None:
         """Run the parameter synchronization that is due after the optimizer step. Collective."""
         self.guard.after_step()
-        with self._running_phase():
-            self._run_rules_in_phase("after_update", at)
+        if self._rules:
+            with self._running_phase():
+                self._run_rules_in_phase("after_update", at)
 
     def finish_pending(self) -> None:
         """Complete the in-flight communication of all synchronization methods. Collective."""

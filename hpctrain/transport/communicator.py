@@ -13,7 +13,7 @@ them wrongly.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
@@ -199,6 +199,11 @@ class Communicator(Protocol):
 
     def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
         """Start a non-blocking receive from `source`, which must fill `buffer` exactly. Local."""
+
+    def isend_irecv(
+        self, sends: Mapping[int, np.ndarray], receives: Mapping[int, np.ndarray], tag: int = 0
+    ) -> AsyncOpHandle:
+        """Start `isend` and `irecv` for these buffers, by peer, and return one handle. Local."""
 
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         """Split into one communicator per `color`, with ranks ordered by (key, rank).

@@ -6,7 +6,7 @@ import json
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -151,6 +151,14 @@ class CommunicatorBase(ABC):
     _cross: Communicator | None = None
 
     @abstractmethod
+    def isend(self, buffer: np.ndarray, dest: int, tag: int = 0) -> AsyncOpHandle:
+        """Start a non-blocking send. Local."""
+
+    @abstractmethod
+    def irecv(self, buffer: np.ndarray, source: int, tag: int = 0) -> AsyncOpHandle:
+        """Start a non-blocking receive. Local."""
+
+    @abstractmethod
     def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
         """Start a non-blocking send of one uint8 chunk of a pipelined broadcast. Local."""
 
@@ -165,6 +173,14 @@ class CommunicatorBase(ABC):
     @abstractmethod
     def split(self, color: int | None, key: int = 0) -> Communicator | None:
         """Split into one communicator per `color`, ordered by (key, rank). Collective."""
+
+    def isend_irecv(
+        self, sends: Mapping[int, np.ndarray], receives: Mapping[int, np.ndarray], tag: int = 0
+    ) -> AsyncOpHandle:
+        """Start `isend` and `irecv` for these buffers, by peer, and return one handle. Local."""
+        handles = [self.irecv(buffer, source, tag) for source, buffer in receives.items()]
+        handles += [self.isend(buffer, dest, tag) for dest, buffer in sends.items()]
+        return join_handles(handles)
 
     def split_by(self, groups: Sequence[int], order: Sequence[int] | None = None) -> Communicator:
         """Split into one communicator per group of ranks, and return this rank's. Collective.

@@ -193,7 +193,7 @@ class Topology:
         """
         if peer == rank:
             return 0, 0
-        if self.same_node(rank, peer):
+        if self.node_of[rank] == self.node_of[peer]:
             return nbytes, 0
         return 0, nbytes
 

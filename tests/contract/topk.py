@@ -21,7 +21,7 @@ from contract.rig import (
 )
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
+from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
@@ -275,6 +275,8 @@ def exact_bytes(rig: ExchangeRig) -> int:
     for start, stop, k in shard_ranges(rig):
         n = stop - start
         if not k:
+            if config.algorithm == "owner" and not config.sends_all:
+                n += -n % size  # each owner's message carries an equal slice of the dense shard
             total += size * (2 * (size - 1) * 4 * n // size)
         elif config.algorithm == "gather":
             total += size * (size - 1) * coding.message_nbytes(n, k)

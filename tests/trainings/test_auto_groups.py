@@ -20,7 +20,7 @@ from hpctrain.analysis.plan.network import Network, NetworkLink
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Topk
 from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
+from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.resharding import abridge_entry
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint

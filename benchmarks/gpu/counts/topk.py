@@ -15,7 +15,7 @@ from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
 from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk import sparse_collectives_batched
+from hpctrain.exchange.topk import sparse_collective
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.transport.nccl_reducer import NcclReducer
 
@@ -36,7 +36,7 @@ def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCoun
 
     with (
         count_on_meta_gpu(comm) as counter,
-        patch.object(sparse_collectives_batched, "seal_messages", _seal_empty_messages),
+        patch.object(sparse_collective, "seal_messages", _seal_empty_messages),
     ):
         exchange = config.build(ExchangeContext(flat, comm, make_reducer))
         by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}

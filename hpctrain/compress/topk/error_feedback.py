@@ -215,14 +215,17 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
             self._grad_N[:] = self.acc_N
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
-        frozen_residuals = [self.residual_N[region].copy() for region in frozen]
-        frozen_velocities = [self.velocity_N[region].copy() for region in frozen]
+        kept = []
+        for region in frozen:
+            kept.append((region, self.residual_N[region].copy(), self.velocity_N[region].copy()))
 
         self._commit_residual(keep_unsent=self._rule.feedback and not sent_all)
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
-        _restore_regions(self.residual_N, frozen, frozen_residuals)
-        _restore_regions(self.velocity_N, frozen, frozen_velocities)
+        for region, residual, velocity in kept:
+            if len(self.residual_N):  # an always dense shard has just dropped its residual
+                self.residual_N[region] = residual
+            self.velocity_N[region] = velocity
         if self.second_moment:
             self.second_moment.commit_second_moment(frozen)
 
@@ -296,14 +299,8 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
 
 
 def _sum_squares(vector_N: np.ndarray) -> float:
-    blocks = torch.from_numpy(vector_N).split(_NORM_BLOCK)
-    return sum(float(torch.dot(block, block)) for block in blocks)
-
-
-def _restore_regions(
-    vector_N: np.ndarray, regions: Sequence[slice], saved: Sequence[np.ndarray]
-) -> None:
-    """Write saved values back into a vector, unless it has become empty since."""
-    for region, values in zip(regions, saved, strict=True):
-        length = len(vector_N[region])
-        vector_N[region] = values[:length]
+    total = 0.0
+    for start in range(0, len(vector_N), _NORM_BLOCK):
+        block = torch.from_numpy(vector_N[start : start + _NORM_BLOCK])
+        total += float(torch.dot(block, block))
+    return total

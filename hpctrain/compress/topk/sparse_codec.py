@@ -187,21 +187,7 @@ class SparseMessageBuffer:
         Raises:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
-        sent_step = int(self._header_ints[_STEP])
-        sent_bucket = int(self._header_ints[_BUCKET])
-        if sent_step != (step & _UINT32_MASK) or sent_bucket != bucket:
-            raise CorruptMessageError(
-                f"a message of step {sent_step}, bucket {sent_bucket} arrived where step {step}, "
-                f"bucket {bucket} was expected: the ranks are out of step"
-            )
-        count = int(self._header_ints[COUNT_WORD])
-        checksum = int(self._header_ints[_CHECKSUM])
-        if count > self.capacity or checksum != self._compute_checksum():
-            raise CorruptMessageError(
-                f"the sparse message of step {step}, bucket {bucket} is damaged: its checksum "
-                f"({checksum}) or its count of entries ({count}, of at most {self.capacity}) is "
-                "wrong"
-            )
+        _check_message(self._header_ints, self._compute_checksum(), step, bucket, self.capacity)
         return SparseMessageHeader(
             finite=bool(self._header_ints[FINITE_WORD]),
             residual_sq=float(self._header_floats[_RESIDUAL_SQ]),
@@ -309,7 +295,7 @@ def split_into_slots(
 def seal_messages(
     messages_MB: np.ndarray, step: int, bucket: int, header: SparseMessageHeader
 ) -> None:
-    """Complete the headers of (messages, bytes) that `BatchedSparseCodec` has encoded."""
+    """Complete the headers of (messages, bytes) that a batched or ragged codec has encoded."""
     words = messages_MB.view(np.uint32)
     words[:, _STEP] = step & _UINT32_MASK
     words[:, _BUCKET] = bucket
@@ -319,28 +305,46 @@ def seal_messages(
     words[:, _CHECKSUM] = _compute_checksums(words)
 
 
-def read_headers(
-    memory: np.ndarray, step: int, bucket: int, n: int, capacity: int, coding: SparseEncoding
-) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-    """Validate all messages in a byte buffer at once.
-
-    Returns:
-        An array with one entry per message for each field of `SparseMessageHeader`.
+def validate_messages(messages_MB: np.ndarray, step: int, bucket: int, capacity: int) -> bool:
+    """Check (messages, bytes) at once, and return True if none reports inf or NaN.
 
     Raises:
         CorruptMessageError: a message belongs to another step or bucket, or is corrupt.
     """
-    messages_MB = memory.reshape(-1, coding.message_nbytes(n, capacity))
     words = messages_MB.view(np.uint32)
-    wrong_step = words[:, _STEP] != (step & _UINT32_MASK)
-    wrong_bucket = words[:, _BUCKET] != bucket
-    too_long = words[:, COUNT_WORD] > capacity
-    wrong_checksum = words[:, _CHECKSUM] != _compute_checksums(words)
-    for message in messages_MB[wrong_step | wrong_bucket | too_long | wrong_checksum]:
-        # Decoding the message on its own raises the error that describes it.
-        SparseMessageBuffer(message, n, capacity, coding).decode_header(step, bucket)
-    residual_sq = words.view(np.float32)[:, _RESIDUAL_SQ].astype(np.float64)
-    return words[:, FINITE_WORD], residual_sq, words[:, _PROPOSED_K]
+    checksums_M = _compute_checksums(words)
+    is_wrong_M = words[:, _CHECKSUM] != checksums_M
+    is_wrong_M |= words[:, _STEP] != (step & _UINT32_MASK)
+    is_wrong_M |= words[:, _BUCKET] != bucket
+    is_wrong_M |= words[:, COUNT_WORD] > capacity
+    for row in is_wrong_M.nonzero()[0]:
+        _check_message(words[row], int(checksums_M[row]), step, bucket, capacity)
+    return bool(words[:, FINITE_WORD].all())
+
+
+def sum_headers(messages_MB: np.ndarray) -> tuple[float, float]:
+    """Return the sum of the messages' squared residual norms, and the mean of their proposed k."""
+    residual_sq = messages_MB.view(np.float32)[:, _RESIDUAL_SQ].sum(dtype=np.float64)
+    proposed_k = messages_MB.view(np.uint32)[:, _PROPOSED_K].sum(dtype=np.float64)
+    return float(residual_sq), float(proposed_k) / len(messages_MB)
+
+
+def _check_message(words: np.ndarray, checksum: int, step: int, bucket: int, capacity: int) -> None:
+    """Raise `CorruptMessageError` unless a header fits the computed checksum and the rest."""
+    sent_step = int(words[_STEP])
+    sent_bucket = int(words[_BUCKET])
+    if sent_step != (step & _UINT32_MASK) or sent_bucket != bucket:
+        raise CorruptMessageError(
+            f"a message of step {sent_step}, bucket {sent_bucket} arrived where step {step}, "
+            f"bucket {bucket} was expected: the ranks are out of step"
+        )
+    count = int(words[COUNT_WORD])
+    if count > capacity or checksum != words[_CHECKSUM]:
+        raise CorruptMessageError(
+            f"the sparse message of step {step}, bucket {bucket} is damaged: its checksum "
+            f"({words[_CHECKSUM]}) or its count of entries ({count}, of at most {capacity}) is "
+            "wrong"
+        )
 
 
 def _compute_checksums(words: np.ndarray) -> np.ndarray:

@@ -1,12 +1,11 @@
 """Encodes and decodes all peers' sparse messages at once, one per row of a matrix.
 
-GPUs use this codec for every built-in collective. CPUs use it only if top-k routes its messages
-through groups of nodes (`exchange/topk/slice_leaders.py`).
+GPUs use this codec for every built-in collective.
 
 The wire format is that of `sparse_codec.py`. Shapes are static, so the host reads nothing back, and
 the number of operations does not depend on the number of messages. The device writes the body of a
 message, its element count, its scale and whether its values are finite. The host adds the rest of
-the header (`seal_messages`) and validates the received messages (`read_headers`).
+the header (`seal_messages`) and validates the received messages (`validate_messages`).
 
 Shapes: M messages, C elements of capacity, B bytes, J index blocks.
 """

@@ -12,23 +12,28 @@ direction of node m, which is its gradient under plain SGD:
 The residual is the paper's error. The paper takes the mean over the nodes; here the sum is right,
 because the gradient is already divided by the global batch size.
 
-The code calls the paper's node a sender: the ranks of one machine, which first sum their
-gradients by shared memory, Horovod or NCCL, or a single rank. The gradient is cut into buckets,
-which can be sent during backward, and each bucket into shards, which the group's ranks divide among
-them. TopK keeps k = density * n of the n elements of each shard. 1-D and small parameters are
-all-reduced densely. Dense sums within nodes and a sparse exchange between them were proposed for
-GPUs by Shi et al. 2021 (HiTopKComm, arXiv 2010.10458).
+The code calls the paper's node a sender: the ranks of one machine, which first sum their gradients
+by shared memory, Horovod or NCCL, or a single rank. The gradient is cut into buckets, which can be
+sent during backward, and each bucket into shards, which the sender's ranks divide among them. TopK
+keeps k = density * n of the n elements of each shard. 1-D and small parameters are all-reduced
+densely. Dense sums within nodes and a sparse exchange between them were proposed for GPUs by Shi et
+al. 2021 (HiTopKComm, arXiv 2010.10458).
 
     topk_exchange.py              `TopkExchange`, which runs a step's four stages; start here
+    gradient_route.py             where the gradient is read, and where its sum goes
     node_sum.py                   the dense sum inside a node
     gradient_shards.py            which rank compresses which shard, in which memory
+    cpu_shards.py, gpu_shards.py  what differs between the devices
+    shard_state.py                the shards' part of a checkpoint
+    bucket_bundles.py             which buckets share their messages
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
     sparse_collective.py          the base class of the sparse collectives
     sparse_allgather.py           algorithm = "gather"
     sparse_reduce_scatter.py      the collective "owner"
     disjoint_partition_topk.py    the collective "exclusive"
-    sparse_collectives_batched.py the same three on matrices of messages, for GPUs and leaders
+    sparse_collectives_batched.py all collectives on matrices of messages, for GPUs
     slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
+    partial_sums.py               the residual of an owner or a slice leader
     group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change for Adam
     lookup_tables.py              which parameters that rule treats as lookup tables

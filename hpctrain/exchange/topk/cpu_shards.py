@@ -65,9 +65,7 @@ class CpuShards(GradientShards):
     def _build_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
         if self._leaders is None:
             return self._build_host_collective(n, inbox, me)
-        size = self.senders.count
-        device = self._flat.device
-        return SliceLeaderCollective(n, size, self._coding, inbox, me, device, self._leaders)
+        return SliceLeaderCollective(n, self.senders.count, self._coding, inbox, me, self._leaders)
 
     def _build_error_feedback(self, shard: GradientShard) -> ErrorFeedback:
         layout = shard.layout

@@ -55,7 +55,6 @@ class DisjointPartitionTopk(SparseCollective):
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the bytes of receive buffer needed for up to `k` top-k elements in total."""
         _, part = shard_bounds(n, 0, size)  # the length of the longest part
         k_part = math.ceil(k / size)
         index_bytes = SparseEncoding(coding.index, "none").message_nbytes(part, k_part)
@@ -64,16 +63,11 @@ class DisjointPartitionTopk(SparseCollective):
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that each node or rank sends per step for k top-k elements.
-
-        Message headers are not counted.
-        """
         values = SparseEncoding("none", coding.value).bytes_per_element()
         # An index is sent once and a value twice: to be summed, and as the sum.
         return k * (size - 1) / size * (coding.bytes_per_element() + values)
 
     def set_count(self, k: int) -> None:
-        """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = math.ceil(k / self._size)
         size = self._size
         n = self._n
@@ -140,10 +134,6 @@ class DisjointPartitionTopk(SparseCollective):
         return outcome
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield the summed sparse update as one (indices, values) pair per partition. Local.
-
-        The values are to be subtracted at those indices.
-        """
         for sender, slot in enumerate(self._index_slots):
             _, positions, _ = slot.decode(step, bucket)
             _, _, sums = self._sum_slots[sender].decode(step, bucket)

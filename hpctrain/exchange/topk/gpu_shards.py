@@ -15,11 +15,13 @@ from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums
 from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShard, GradientShards, ShardLayout
-from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective, SliceLeaders
+from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
+from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.exchange.topk.sparse_collectives_batched import (
     GPU_COLLECTIVES,
     BatchedSparseCollective,
+    GpuSliceLeaders,
 )
 
 if TYPE_CHECKING:
@@ -68,9 +70,10 @@ class GpuShards(GradientShards):
         shard, feedback = self.own[bucket]
         total_N = self._gradient(shard.layout)
         total_N.copy_(cast("GpuErrorFeedback", feedback).device_accumulator())
-        if isinstance(shard.sparse, BatchedSparseCollective):
+        if isinstance(shard.sparse, HoldsPartialSums):
             shard.sparse.flush_sums_to_tensor(total_N)
-        elif shard.sparse is not None:  # a user's collective keeps its residual on the host
+        elif shard.sparse and not isinstance(shard.sparse, BatchedSparseCollective):
+            # A user's collective keeps its residual on the host.
             shard.sum_N[:] = 0.0
             shard.sparse.flush_unforwarded_sums(shard.sum_N)
             total_N.add_(numpy_to_device(shard.sum_N, total_N.device))
@@ -88,7 +91,7 @@ class GpuShards(GradientShards):
     def _build_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
         arguments = (n, self.senders.count, self._coding, inbox, me, self._flat.grads_P.device)
         if self._leaders:
-            return SliceLeaderCollective(*arguments, self._leaders)
+            return GpuSliceLeaders(*arguments, self._leaders)
         if collective := GPU_COLLECTIVES.get(KINDS[self.kind]):
             return collective(*arguments)
         return self._build_host_collective(n, inbox, me)

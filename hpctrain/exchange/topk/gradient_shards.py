@@ -38,8 +38,8 @@ from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseColle
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
+from hpctrain.transport.bundled_transfers import DenseRoute
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, SharedMemoryWindow
-from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -149,7 +149,7 @@ class GradientShard:
             self.k = count
 
     def dense_allreduce(
-        self, feedback: AnyErrorFeedback, comm: Communicator, routes: HostRoutes | None, bucket: int
+        self, feedback: AnyErrorFeedback, comm: Communicator, route: DenseRoute | None
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         """All-reduce this part of the error-corrected gradient without sparsifying it. Collective.
 
@@ -161,15 +161,15 @@ class GradientShard:
 
         It includes any residual that earlier sparse collectives left with the sender. The sum
         replaces acc, where the sender's ranks read it. Each sender sends 2 (M - 1) / M x 4 n bytes
-        (a ring in float32). Without the `routes` of slice leaders, the call blocks, because the
-        non-blocking reductions of MPI libraries are slow.
+        (a ring in float32). Without a `route`, the call blocks, because the non-blocking reductions
+        of MPI libraries are slow.
         """
         total, finite = feedback.dense_accumulator()
         if self.sparse is not None:
             self.sparse.flush_unforwarded_sums(total)
         if comm.size > 1:
-            if routes:
-                yield from routes.allreduce(total, tag=bucket)
+            if route:
+                yield from route.allreduce(total)
             else:
                 comm.allreduce(total)
             finite = bool(np.isfinite(total).all())
@@ -288,6 +288,8 @@ class GradientShards(ABC):
 
         max_numel = max((layout.numel for layout in all_layouts), default=0)
         self.selector = TopkSelector(max(max_numel, 1), kernel=self._prepare_device())
+        self._traffic: tuple[object, dict[str, float]] = (None, {})
+        """The last result of `_count_traffic`, with the choices that it depends on."""
         self.by_bucket: list[list[GradientShard]] = []
         """All shards of each bucket, since every rank applies the results of every shard."""
         for layouts in layouts_by_bucket:
@@ -398,6 +400,18 @@ class GradientShards(ABC):
             is_dense: For each bucket, True if it was all-reduced densely.
             report: The result of `read_combined_stats`.
         """
+        choices = tuple(is_dense), [shard.k for shards in self.by_bucket for shard in shards]
+        if choices != self._traffic[0]:
+            self._traffic = choices, self._count_traffic(is_dense)
+        metrics = dict(self._traffic[1])
+        # NaN marks a value that this step did not measure.
+        if not math.isnan(report.residual_sq):
+            metrics["residual_norm"] = math.sqrt(report.residual_sq)
+        if not math.isnan(report.xi):
+            metrics["xi"] = report.xi
+        return metrics
+
+    def _count_traffic(self, is_dense: Sequence[bool]) -> dict[str, float]:
         n_senders = self.senders.count
         sent_elements = 0
         between_groups = 0
@@ -418,11 +432,6 @@ class GradientShards(ABC):
         metrics = {"density": sent_elements / self._flat.n_params, "bytes_formula": sent_bytes}
         if self._leaders:
             metrics["bytes_between_groups"] = between_groups
-        # NaN marks a value that this step did not measure.
-        if not math.isnan(report.residual_sq):
-            metrics["residual_norm"] = math.sqrt(report.residual_sq)
-        if not math.isnan(report.xi):
-            metrics["xi"] = report.xi
         return metrics
 
     def describe_algorithm(self, *, uses_nccl: bool) -> str:

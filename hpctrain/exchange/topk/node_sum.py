@@ -20,8 +20,8 @@ from hpctrain.transport.dense_reducer import horovod_step_metrics
 class NodeSum(ABC):
     """Lets each rank read the node's sum of its shard of a bucket. Collective over the node.
 
-    A step calls `start` and `complete` for each bucket, `end_backward` once all buckets have
-    started, and `end_step` once all are complete.
+    A step calls `start` for each bucket, `complete` for the buckets of each task, `end_backward`
+    once all buckets have started, and `end_step` once all are complete.
     """
 
     description = ""
@@ -40,8 +40,8 @@ class NodeSum(ABC):
         """Start to sum a bucket. `is_timed` is True if the buckets' tasks run one by one."""
 
     @abstractmethod
-    def complete(self, bucket: int, divisor: int) -> BucketTask:
-        """Wait for a bucket's sum within its task, and divide it by `divisor`."""
+    def complete(self, buckets: Sequence[int], divisor: int) -> BucketTask:
+        """Wait for the sums of these buckets within their task, and divide them by `divisor`."""
 
     def end_backward(self, *, needs_all: bool) -> None:  # noqa: B027 - optional
         """Note that all buckets have started. With `needs_all`, wait for their sums."""
@@ -61,9 +61,10 @@ class NodeSum(ABC):
         region = self._buckets[bucket]
         return self._flat.grads_P[region.start : region.stop]
 
-    def _divide(self, bucket: int, divisor: int) -> None:
+    def _divide(self, buckets: Sequence[int], divisor: int) -> None:
         if divisor != 1:
-            self.gradient(bucket).div_(divisor)
+            for bucket in buckets:
+                self.gradient(bucket).div_(divisor)
 
 
 class SharedMemorySum(NodeSum):
@@ -75,8 +76,8 @@ class SharedMemorySum(NodeSum):
         super().__init__(flat, buckets)
         self._memory = memory
 
-    def complete(self, bucket: int, divisor: int) -> BucketTask:
-        self._divide(bucket, divisor)
+    def complete(self, buckets: Sequence[int], divisor: int) -> BucketTask:
+        self._divide(buckets, divisor)
         self._memory.fence()
         yield from ()
 
@@ -107,9 +108,10 @@ class HorovodSum(NodeSum):
         self._reducer.start_bucket_reduce(bucket, self.gradient(bucket))
         self._handles[bucket] = self._reducer.bucket_handle(bucket)
 
-    def complete(self, bucket: int, divisor: int) -> BucketTask:
-        yield self._handles.pop(bucket)
-        self._divide(bucket, divisor)
+    def complete(self, buckets: Sequence[int], divisor: int) -> BucketTask:
+        for bucket in buckets:
+            yield self._handles.pop(bucket)
+        self._divide(buckets, divisor)
 
     def end_backward(self, *, needs_all: bool) -> None:
         # This ends the reducer's step. The background thread selects from finished sums meanwhile.
@@ -135,9 +137,10 @@ class NcclSum(NodeSum):
         if not is_timed:  # a timed task launches its own collectives
             self._sums.start_sum_in_node(bucket)
 
-    def complete(self, bucket: int, divisor: int) -> BucketTask:
-        self._sums.wait_for_sum_in_node(bucket)
-        self._divide(bucket, divisor)
+    def complete(self, buckets: Sequence[int], divisor: int) -> BucketTask:
+        for bucket in buckets:
+            self._sums.wait_for_sum_in_node(bucket)
+        self._divide(buckets, divisor)
         yield from ()
 
     def end_backward(self, *, needs_all: bool) -> None:

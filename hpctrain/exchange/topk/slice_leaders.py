@@ -15,38 +15,34 @@ selections. The nodes of a group together hold one more vector of the shard's le
 
 SparDL (arXiv 2304.00737) and Ok-Topk (arXiv 2201.07598) also select again from partial sums.
 
-Shapes: M nodes and slices, G groups, L led slices, C elements of a message's capacity, B bytes.
+Shapes: M nodes and slices, G groups, L led slices, K entries, B bytes of a message.
 """
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Callable, Generator, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
-from torch import Tensor
 
-from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import SparseEntries, TopkSelector, trim_to_topk
-from hpctrain.compress.topk.select_gpu import SparseRows, select_topk_in_rows
-from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
-from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.exchange.topk.sparse_collectives_batched import (
-    BatchedSparseReduceScatter,
-    MessageRounds,
-    add_in_fixed_order,
-)
-from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
+from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
+from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, MessageHeaders
+from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter, scatter_capacity
+from hpctrain.transport.bundled_transfers import send_rows
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
-from hpctrain.transport.pinned_memory import pinned_copy
 
-_NOT_FINITE = SparseEntries(np.zeros(1, np.uint32), np.full(1, np.nan, np.float32))
-"""Replaces the selection from a vector with inf or NaN, so its message is marked as non-finite."""
+if TYPE_CHECKING:
+    from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
+
+_Rows = Generator[AsyncOpHandle, None, np.ndarray]
 
 
 @dataclass(frozen=True)
@@ -63,6 +59,47 @@ class SliceLeaders:
     def results_per_slice(self) -> int:
         """The number of messages that every node applies to a slice."""
         return self.n_groups if self.gathers else 1
+
+    def led_slices(self, rank: int | None) -> list[int]:
+        """Return the slices that this rank leads; none for the shard of another rank (None)."""
+        return [] if rank is None or self.routes is None else self.routes.led
+
+    def run_hops(
+        self, messages_MB: np.ndarray, sum_and_select: Callable[[np.ndarray, slice, bool], _Rows]
+    ) -> _Rows:
+        """Run the steps of the module's docstring, and return each slice's results. Collective.
+
+        `sum_and_select(received, rows, is_first)` adds messages to these rows of the (L, N)
+        residual, and moves each row's largest sums to a new message.
+        """
+        routes = self.routes
+        assert routes is not None
+        received = yield from send_rows(routes.to_leaders, messages_MB)
+        sums_LB = yield from sum_and_select(received, slice(None), True)
+        if self.gathers:
+            results = yield from send_rows(routes.between_leaders, sums_LB)
+        else:
+            received = yield from send_rows(routes.to_owners, sums_LB)
+            total_1B = yield from sum_and_select(received, routes.owned_row, False)
+            results = yield from send_rows(routes.from_owners, total_1B)
+        return (yield from send_rows(routes.to_members, results.reshape(len(routes.led), -1)))
+
+    def store_results(
+        self,
+        results: np.ndarray,
+        inbox: np.ndarray,
+        headers: MessageHeaders,
+        codec: RaggedSparseCodec | BatchedSparseCodec,
+    ) -> CombinedHeader:
+        """Validate the result of `run_hops`, put it into the inbox, and sum its headers. Local."""
+        assert self.routes is not None
+        headers.validate(results, codec.nbytes, codec.capacity)
+        inbox[: results.size] = results.reshape(-1)
+        if self.gathers:
+            # Each node's statistics must count once, so they are read from the slice that it owns.
+            results_MGB = results.reshape(len(results), self.n_groups, -1)
+            results = results_MGB[np.arange(len(results)), self.routes.group_of]
+        return headers.combine(results)
 
     def inbox_bytes(self, n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of all results for a shard of n elements, on `size` nodes."""
@@ -88,11 +125,11 @@ class SliceLeaders:
         return per_other_group * (self.n_groups - 1)
 
 
-class SliceLeaderCollective(BatchedSparseReduceScatter):
-    """Sums one shard's top-k elements through the slice leaders, on a CPU or a GPU.
+class SliceLeaderCollective(HoldsPartialSums):
+    """Sums one shard's top-k elements through the slice leaders, on a CPU."""
 
-    Both devices treat the messages as the rows of a matrix, and only select differently.
-    """
+    inbox_bytes = staticmethod(SparseReduceScatter.inbox_bytes)
+    sent_bytes = staticmethod(SparseReduceScatter.sent_bytes)
 
     def __init__(
         self,
@@ -101,13 +138,20 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
         coding: SparseEncoding,
         inbox: np.ndarray,
         me: int | None,
-        device: torch.device,
         leaders: SliceLeaders,
     ) -> None:
         self._leaders = leaders
-        self._results_overlap = leaders.gathers
-        self._results_per_sender = leaders.results_per_slice
-        super().__init__(n, size, coding, inbox, me, device)
+        super().__init__(n, size, coding, inbox, me)
+
+    def _partition_among_senders(self) -> None:
+        self._hold_parts(self._leaders.led_slices(self._rank), torch.device("cpu"))
+        self._held_lengths = [self._partition.part_length(part) for part in self._held_parts]
+
+    def set_count(self, k: int) -> None:
+        self._k = k
+        n = self._part_length
+        self._scatter = RaggedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
+        self._gather = RaggedSparseCodec(n, math.ceil(k / self._size), self._coding)
 
     def exchange(
         self,
@@ -118,107 +162,82 @@ class SliceLeaderCollective(BatchedSparseReduceScatter):
         wanted: int,
         phases: Sequence[Communicator],
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
-        """Run the four steps of the module's docstring, on the routes' communicator. Collective."""
-        routes = self._leaders.routes
-        assert routes is not None
-        assert self._rank is not None
-        rounds = MessageRounds(step, bucket, feedback, wanted)
-        self._before_step_N = self._residual_N
-        self._residual_N = self._residual_N * feedback.decay
-        residual_LN = self._residual_N.view(len(routes.led), -1)
+        headers = MessageHeaders(step, bucket, feedback, wanted)
+        residual_LN = self._begin_residual(feedback.decay).numpy()
 
-        def sum_and_select(
-            residual: Tensor, slices: Sequence[int], received: np.ndarray, codec: BatchedSparseCodec
-        ) -> Generator[AsyncOpHandle, None, np.ndarray]:
-            """Add messages to the residual's rows, and move each row's top k to a new message."""
-            rounds.validate(received, codec)
-            pinned = pinned_copy(torch.from_numpy(received), self._device)
-            summands = codec.decode(pinned.to(self._device, non_blocking=True))
-            _add_to_rows(residual, summands.indices_MC, summands.values_MC)
-            largest = self._select_in_rows(residual, slices, feedback.weights, selector)
-            messages, sent = self._gather.encode(largest)
-            _add_to_rows(residual, largest.indices_MC, -sent)
-            return rounds.seal(messages)
+        def sum_and_select(received: np.ndarray, rows: slice, is_first: bool) -> _Rows:
+            codec = self._scatter if is_first else self._gather
+            headers.validate(received, codec.nbytes, codec.capacity)
+            sums_LN = residual_LN[rows]
+            _add_to_rows(sums_LN, codec.decode(received))
+            largest = self._select_in_rows(sums_LN, rows, feedback, selector, headers)
+            messages, sent_K = self._gather.encode(largest)
+            _add_to_rows(sums_LN, largest._replace(values_K=-sent_K))
+            yield from ()  # only a GPU has to wait here
+            return headers.seal(messages)
 
-        messages_MB = yield from rounds.seal(self._encode_for_leaders(feedback, selector))
-        received = yield from routes.to_leaders.send(messages_MB, bucket)
-        sums_LB = yield from sum_and_select(residual_LN, routes.led, received, self._scatter)
+        entries = feedback.select_topk(selector, self._k)
+        headers.finite = entries.finite
+        indices_K, by_slice = self._sort_by_slice(entries if entries.finite else NO_ENTRIES)
+        messages_MB, sent_K = self._scatter.encode(by_slice)
+        feedback.subtract_sent_values(indices_K, sent_K)
+        results = yield from self._leaders.run_hops(headers.seal(messages_MB), sum_and_select)
+        return self._leaders.store_results(results, self._inbox, headers, self._gather)
 
-        if self._leaders.gathers:
-            results = yield from routes.between_leaders.send(sums_LB, bucket)
-        else:
-            received = yield from routes.to_owners.send(sums_LB, bucket)
-            owned_1N = residual_LN.narrow(0, routes.led.index(self._rank), 1)
-            total_1B = yield from sum_and_select(owned_1N, [self._rank], received, self._gather)
-            results = yield from routes.from_owners.send(total_1B, bucket)
+    def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yield one pair for each group with "gather", and else a single pair. Local."""
+        shape = (self._size, self._leaders.results_per_slice, self._gather.nbytes)
+        messages_GMB = self._inbox[: math.prod(shape)].reshape(shape).swapaxes(0, 1)
+        counts, positions_K, values_K = self._gather.decode(messages_GMB.reshape(-1, shape[2]))
+        slices_K = (np.arange(len(counts)) % self._size).repeat(counts)
+        indices_K = self._partition.local_to_global_indices(slices_K, positions_K)
+        start = 0
+        for stop in counts.cumsum()[self._size - 1 :: self._size]:
+            yield indices_K[start:stop], values_K[start:stop]
+            start = stop
 
-        results = yield from routes.to_members.send(results.reshape(len(routes.led), -1), bucket)
-        self._inbox[: results.size] = results.reshape(-1)
-        header = rounds.validate(results, self._gather)
-        if not self._leaders.gathers:
-            return header
-        # Each node's statistics must count once, so they are read from the slice that it owns.
-        results_MGB = results.reshape(self._size, self._leaders.n_groups, -1)
-        from_owners_MB = results_MGB[range(self._size), routes.group_of]
-        return replace(rounds.validate(from_owners_MB, self._gather), finite=header.finite)
-
-    def _list_held_parts(self, rank: int) -> list[int]:
-        assert self._leaders.routes is not None
-        return self._leaders.routes.led
+    def _sort_by_slice(self, entries: SparseEntries) -> tuple[np.ndarray, RaggedEntries]:
+        """Return the indices and the entries that fit the messages, ordered by their slices."""
+        order_K, counts_M = self._partition.order_by_part(entries.indices_K)
+        capacity = self._scatter.capacity
+        if counts_M.max() > capacity:  # an overfull message takes its largest entries
+            places = np.split(order_K, counts_M.cumsum()[:-1])
+            for part in (counts_M > capacity).nonzero()[0]:
+                kept = trim_to_topk(entries.subset(places[part]), capacity)
+                places[part] = entries.indices_K.searchsorted(kept.indices_K)
+            order_K = np.concatenate(places)
+            counts_M = np.minimum(counts_M, capacity)
+        indices_K = entries.indices_K[order_K]
+        positions_K = self._partition.to_local_indices(indices_K)
+        return indices_K, RaggedEntries(counts_M, positions_K, entries.values_K[order_K])
 
     def _select_in_rows(
         self,
-        sums_LN: Tensor,
-        slices: Sequence[int],
-        weights: SelectionWeights | None,
+        sums_LN: np.ndarray,
+        rows: slice,
+        feedback: AnyErrorFeedback,
         selector: TopkSelector,
-    ) -> SparseRows:
-        """Return the largest non-zero sums of each of these slices, as many as a message holds."""
-        k = self._gather.capacity
-        if sums_LN.is_cuda:
-            return select_topk_in_rows(sums_LN, k, self._weigh_parts(sums_LN, slices, weights))
-        selections = []
-        for part, padded_N in zip(slices, sums_LN.numpy(), strict=True):
-            sums_N = padded_N[: self._partition.part_length(part)]
-            part_weights = self._partition.part_weights(part, weights)
-            selections.append(selector.select_topk(sums_N, k, weights=part_weights))
-        return _pad_to_rows(selections, k)
-
-    def _encode_for_leaders(self, feedback: AnyErrorFeedback, selector: TopkSelector) -> Tensor:
-        """Return a message for each slice, and subtract the sent values from the accumulator."""
-        if isinstance(feedback, GpuErrorFeedback):
-            return self._encode_for_owners(feedback)
-        entries = feedback.select_topk(selector, self._k)
-        if not entries.finite:
-            entries = _NOT_FINITE
-        by_slice = self._partition.group_indices_by_part(entries.indices_K)
-        rows = _pad_to_rows([entries.subset(places) for places in by_slice], self._scatter.capacity)
-
-        indices_MC = rows.indices_MC.numpy()
-        positions_MC = torch.from_numpy(self._partition.to_local_indices(indices_MC))
-        messages_MB, sent_MC = self._scatter.encode(replace(rows, indices_MC=positions_MC))
-        valid_MC = rows.valid_MC.numpy()
-        feedback.subtract_sent_values(indices_MC[valid_MC], sent_MC.numpy()[valid_MC])
-        return messages_MB
+        headers: MessageHeaders,
+    ) -> RaggedEntries:
+        """Return the largest sums of these rows of the residual, as many as a message holds."""
+        counts, positions, values = [], [], []
+        held = zip(sums_LN, self._held_parts[rows], self._held_lengths[rows], strict=True)
+        for sums_N, part, length in held:
+            weights = self._partition.part_weights(part, feedback.weights)
+            largest = selector.select_topk(sums_N[:length], self._gather.capacity, weights=weights)
+            if not largest.finite:
+                headers.finite = False
+                largest = NO_ENTRIES
+            counts.append(len(largest.indices_K))
+            positions.append(largest.indices_K)
+            values.append(largest.values_K)
+        return RaggedEntries(np.array(counts), np.concatenate(positions), np.concatenate(values))
 
 
-def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
-    """Add sparse vectors to a matrix; each row gets the same number of consecutive vectors."""
+@np.errstate(all="ignore")  # the selection reports inf and NaN
+def _add_to_rows(matrix_LN: np.ndarray, vectors: RaggedEntries) -> None:
+    """Add sparse vectors in their order; each row gets the same number of consecutive ones."""
     n_rows, n = matrix_LN.shape
-    starts_L1 = torch.arange(0, n_rows * n, n, device=matrix_LN.device).unsqueeze(1)
-    indices = columns.reshape(n_rows, -1) + starts_L1
-    add_in_fixed_order(matrix_LN.view(-1), indices.flatten(), values.flatten())
-
-
-def _pad_to_rows(selections: Sequence[SparseEntries], capacity: int) -> SparseRows:
-    """Return one padded row per selection on the host, with its `capacity` largest elements."""
-    indices_MC = np.zeros((len(selections), capacity), np.int64)
-    values_MC = np.zeros_like(indices_MC, np.float32)
-    for row, entries in enumerate(selections):
-        kept = trim_to_topk(entries, capacity) if entries.finite else _NOT_FINITE
-        count = len(kept.indices_K)
-        indices_MC[row, :count] = kept.indices_K
-        values_MC[row, :count] = kept.values_K
-    values = torch.from_numpy(values_MC)
-    # Top-k never selects a zero, so every zero is padding.
-    return SparseRows(torch.from_numpy(indices_MC), values, values != 0.0)
+    counts_L = vectors.counts_M.reshape(n_rows, -1).sum(axis=1)
+    indices_K = np.arange(0, n_rows * n, n).repeat(counts_L) + vectors.positions_K
+    np.add.at(matrix_LN.reshape(-1), indices_K, vectors.values_K)

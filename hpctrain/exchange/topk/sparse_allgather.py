@@ -33,19 +33,13 @@ class SparseAllgather(SparseCollective):
 
     @staticmethod
     def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
         return size * coding.message_nbytes(n, k)
 
     @staticmethod
     def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that each node or rank sends per step to all-gather k top-k elements.
-
-        Message headers are not counted.
-        """
         return k * (size - 1) * coding.bytes_per_element()
 
     def set_count(self, k: int) -> None:
-        """Set k, the number of gradient elements sent per step, and lay out the message buffers."""
         self._k = k
         # All messages have room for k elements, so the senders need not exchange their sizes.
         nbytes = self._coding.message_nbytes(self._n, k)
@@ -91,10 +85,6 @@ class SparseAllgather(SparseCollective):
         return CombinedHeader.combine(headers)
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield the all-gathered top-k elements as one (indices, values) pair per sender. Local.
-
-        The indices are int64 and count from the shard's start; the values are to be subtracted.
-        """
         for slot in self._slots:
             _, indices_K, values_K = slot.decode(step, bucket)
             yield indices_K, values_K

@@ -16,6 +16,9 @@ from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
+    seal_messages,
+    sum_headers,
+    validate_messages,
 )
 from hpctrain.state import StridedRange
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -36,15 +39,39 @@ class CombinedHeader:
 
     @classmethod
     def combine(cls, headers: Sequence[SparseMessageHeader]) -> CombinedHeader:
-        """Combine the headers of all nodes' top-k messages into one summary. Local.
-
-        It holds whether all were finite, their total squared residual norm, and their mean k.
-        """
+        """Combine the headers of all senders' messages into one summary. Local."""
         return cls(
             finite=all(header.finite for header in headers),
             residual_sq=sum(header.residual_sq for header in headers),
             proposed_k=sum(header.proposed_k for header in headers) / len(headers),
         )
+
+
+class MessageHeaders:
+    """Writes and checks the headers of one shard's messages in one step, a matrix at a time."""
+
+    def __init__(self, step: int, bucket: int, feedback: AnyErrorFeedback, wanted: int) -> None:
+        self.step = step
+        self._bucket = bucket
+        self._feedback = feedback
+        self._wanted = wanted
+        self.finite = True
+        """False once inf or NaN is known; later messages pass that on to all senders."""
+
+    def seal(self, messages_MB: np.ndarray) -> np.ndarray:
+        """Complete the headers of encoded messages, and return the messages. Local."""
+        header = SparseMessageHeader(self.finite, self._feedback.residual_norm_sq, self._wanted)
+        seal_messages(messages_MB, self.step, self._bucket, header)
+        return messages_MB
+
+    def validate(self, inbox: np.ndarray, nbytes: int, capacity: int) -> None:
+        """Check received messages of `nbytes` each, and note any inf or NaN. Local."""
+        messages_MB = inbox.reshape(-1, nbytes)
+        self.finite = validate_messages(messages_MB, self.step, self._bucket, capacity)
+
+    def combine(self, messages_MB: np.ndarray) -> CombinedHeader:
+        """Return the summary of validated messages, one from each sender. Local."""
+        return CombinedHeader(self.finite, *sum_headers(messages_MB))
 
 
 class SparseCollective(AcceptsReleasedNames, ABC):
@@ -80,10 +107,7 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         self.set_count(0)
 
     def _partition_among_senders(self) -> None:  # noqa: B027 - optional
-        """Divide the gradient's index range among the participating nodes or ranks. Local.
-
-        The default does nothing, for algorithms that need no such partition.
-        """
+        """Divide the shard's indices among the senders, if the algorithm needs that. Local."""
 
     @staticmethod
     @abstractmethod
@@ -166,16 +190,10 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         """
 
     def take_residual_snapshot(self) -> None:  # noqa: B027 - optional
-        """Snapshot the gradient values held for later forwarding, for a rollback.
-
-        The default does nothing, for algorithms that hold no such values. Local.
-        """
+        """Snapshot the gradient values held for later forwarding, for a rollback. Local."""
 
     def roll_back_residual(self) -> None:  # noqa: B027 - optional
-        """Roll the gradient values held for later forwarding back to their snapshot. Local.
-
-        By default there are no such values.
-        """
+        """Roll the gradient values held for later forwarding back to their snapshot. Local."""
 
     def drop_residual_snapshot(self) -> None:  # noqa: B027 - optional
         """Drop the rollback snapshot of the gradient values held for later forwarding. Local."""

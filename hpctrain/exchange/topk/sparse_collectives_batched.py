@@ -1,6 +1,4 @@
-"""The three sparse collectives, with all messages of a round batched as the rows of a matrix.
-
-GPUs use all three. Slice leaders (`slice_leaders.py`) build on "owner", on CPUs too.
+"""The sparse collectives on GPUs, with all messages of a round batched as the rows of a matrix.
 
 The algorithms, message sizes and selected elements are those of `sparse_allgather.py`,
 `sparse_reduce_scatter.py` and `disjoint_partition_topk.py`. Those modules loop over the senders
@@ -32,42 +30,35 @@ from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.select_gpu import (
     SparseRows,
     find_topk_indices,
+    select_topk_in_rows,
     select_topk_row,
     take_nonzero_rows,
 )
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.compress.topk.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-    read_headers,
-    seal_messages,
-)
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
+from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
+from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_collective import (
+    CombinedHeader,
+    MessageHeaders,
+    SparseCollective,
+)
 from hpctrain.exchange.topk.sparse_reduce_scatter import (
-    BlockCyclicPartition,
     SparseReduceScatter,
     scatter_capacity,
 )
-from hpctrain.state import StridedRange, shard_bounds
+from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
-from hpctrain.transport.pinned_memory import AsyncHostCopy, empty_host_buffer
+from hpctrain.transport.pinned_memory import AsyncHostCopy, empty_host_buffer, pinned_copy
 
 _Exchange = Generator[AsyncOpHandle, None, CombinedHeader]
 
 
-class MessageRounds:
+class MessageRounds(MessageHeaders):
     """Sends the messages of one shard's consecutive rounds in one step."""
-
-    def __init__(self, step: int, bucket: int, feedback: AnyErrorFeedback, wanted: int) -> None:
-        self.step = step
-        self._bucket = bucket
-        self._feedback = feedback
-        self._wanted = wanted
-        self.finite = True
-        """False once inf or NaN is known; later rounds pass that on to all senders."""
 
     def send(
         self,
@@ -77,26 +68,16 @@ class MessageRounds:
         inbox: np.ndarray,
     ) -> _Exchange:
         """Copy messages to the host, exchange them, and validate the received ones. Collective."""
-        outbox_MB = yield from self.seal(messages_MB)
+        outbox_MB = yield from self.seal_on_host(messages_MB)
         yield collective(outbox_MB.reshape(-1), inbox)
-        return self.validate(inbox, codec)
+        self.validate(inbox, codec.nbytes, codec.capacity)
+        return self.combine(inbox.reshape(-1, codec.nbytes))
 
-    def seal(self, messages_MB: Tensor) -> Generator[AsyncOpHandle, None, np.ndarray]:
+    def seal_on_host(self, messages_MB: Tensor) -> Generator[AsyncOpHandle, None, np.ndarray]:
         """Return encoded messages on the host, with complete headers. Local."""
         copy = AsyncHostCopy(messages_MB)
         yield copy
-        outbox_MB = copy.wait_and_get_tensor().numpy()
-        header = SparseMessageHeader(self.finite, self._feedback.residual_norm_sq, self._wanted)
-        seal_messages(outbox_MB, self.step, self._bucket, header)
-        return outbox_MB
-
-    def validate(self, inbox: np.ndarray, codec: BatchedSparseCodec) -> CombinedHeader:
-        """Check received messages, and return the summary of their headers. Local."""
-        finite_M, residual_sq_M, proposed_k_M = read_headers(
-            inbox, self.step, self._bucket, codec.n, codec.capacity, codec.coding
-        )
-        self.finite = bool(finite_M.all())
-        return CombinedHeader(self.finite, float(residual_sq_M.sum()), float(proposed_k_M.mean()))
+        return self.seal(copy.wait_and_get_tensor().numpy())
 
 
 class BatchedSparseCollective(SparseCollective):
@@ -139,12 +120,6 @@ class BatchedSparseCollective(SparseCollective):
         for indices_C, values_C in zip(indices_MC, values_MC, strict=True):
             yield indices_C[values_C != 0.0], values_C[values_C != 0.0]
 
-    def concatenated_results(self, step: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return all of `results` as one pair on a CPU, without a loop over the senders. Local."""
-        indices_SMC, values_SMC = self._decode_results([self._inbox], step)
-        is_sent_SMC = values_SMC.numpy() != 0.0
-        return indices_SMC.numpy()[is_sent_SMC], values_SMC.numpy()[is_sent_SMC]
-
     def add_results(
         self, inboxes: Sequence[np.ndarray], step: int, vector_N: Tensor, sign: int
     ) -> None:
@@ -160,15 +135,9 @@ class BatchedSparseCollective(SparseCollective):
         starts_S = torch.arange(0, len(vector_N), self._n, device=self._device)
         indices_K = (indices_SMC + starts_S.view(-1, 1, 1)).flatten()
         if self._results_overlap:
-            add_in_fixed_order(vector_N, indices_K, sign * values_SMC.flatten())
+            vector_N.index_put_((indices_K,), sign * values_SMC.flatten(), accumulate=True)
         else:
             vector_N.index_add_(0, indices_K, values_SMC.flatten(), alpha=sign)
-
-    def flush_unforwarded_sums(self, total_N: np.ndarray) -> None:
-        self.flush_sums_to_tensor(torch.from_numpy(total_N))
-
-    def flush_sums_to_tensor(self, total_N: Tensor) -> None:
-        """Move the received but unforwarded sums into `total_N`, on any device. Local."""
 
     @abstractmethod
     def _run_rounds(
@@ -226,70 +195,20 @@ class GpuSparseAllgather(BatchedSparseCollective):
         return self._by_shard(rows.indices_MC), self._by_shard(rows.values_MC)
 
 
-class BatchedSparseReduceScatter(BatchedSparseCollective):
-    """Runs the collective "owner" on a GPU; `SliceLeaderCollective` extends it for any device.
-
-    Each step makes a new tensor for the owner's residual, so a rollback needs only the old one.
-    """
+class BatchedSparseReduceScatter(BatchedSparseCollective, HoldsPartialSums):
+    """Runs the collective "owner" on a GPU."""
 
     inbox_bytes = staticmethod(SparseReduceScatter.inbox_bytes)
     sent_bytes = staticmethod(SparseReduceScatter.sent_bytes)
 
     def _partition_among_senders(self) -> None:
-        self._partition = BlockCyclicPartition(self._n, self._size)
-        self._held_parts = [] if self._rank is None else self._list_held_parts(self._rank)
-        length = len(self._held_parts) * self._partition.part_length(0)
-        self._residual_N = torch.zeros(length, dtype=torch.float32, device=self._device)
-        """The sums that this rank has not forwarded. Each part is padded to the longest one."""
-        self._before_step_N = self._residual_N
-        self._snapshot_N: Tensor | None = None
+        self._hold_parts([] if self._rank is None else [self._rank], self._device)
 
     def set_count(self, k: int) -> None:
         self._k = k
         n = self._partition.part_length(0)
         self._scatter = BatchedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
         self._gather = BatchedSparseCodec(n, math.ceil(k / self._size), self._coding)
-
-    def unforwarded_sums(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:
-        residual_N = self._residual_N if self._snapshot_N is None else self._snapshot_N
-        by_part = self._split_by_part(residual_N)
-        spans = [self._partition.part_range(part, start) for part in by_part if len(by_part[part])]
-        return torch.cat(list(by_part.values())), tuple(spans)
-
-    def load_unforwarded_sums(self, saved_N: Tensor) -> int:
-        count = 0
-        for held_N in self._split_by_part(self._residual_N).values():
-            held_N.copy_(saved_N[count : count + len(held_N)])
-            count += len(held_N)
-        return count
-
-    def flush_sums_to_tensor(self, total_N: Tensor) -> None:
-        for part, held_N in self._split_by_part(self._residual_N).items():
-            positions_N = torch.arange(len(held_N), device=total_N.device)
-            total_N.index_add_(0, self._to_indices(part, positions_N), held_N.to(total_N.device))
-        self._before_step_N = self._residual_N
-        self._residual_N = torch.zeros_like(self._residual_N)
-
-    def revert_step(self, parts: Sequence[slice] | None = None) -> None:
-        if parts is None:
-            self._residual_N = self._before_step_N
-            return
-        before = self._split_by_part(self._before_step_N)
-        for part, held_N in self._split_by_part(self._residual_N).items():
-            held = self._partition.part_range(part, 0)
-            for reverted in parts:
-                region = slice(held.count_below(reverted.start), held.count_below(reverted.stop))
-                held_N[region] = before[part][region]
-
-    def take_residual_snapshot(self) -> None:
-        self._snapshot_N = self._residual_N
-
-    def roll_back_residual(self) -> None:
-        if self._snapshot_N is not None:
-            self._residual_N = self._snapshot_N
-
-    def drop_residual_snapshot(self) -> None:
-        self._snapshot_N = None
 
     def _run_rounds(
         self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
@@ -300,15 +219,6 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         message_1B = self._sum_and_encode_largest(received, feedback)
         inbox = self._messages_in(self._inbox, self._gather)
         return (yield from rounds.send(phases[1].iallgather, self._gather, message_1B, inbox))
-
-    def _list_held_parts(self, rank: int) -> list[int]:
-        """Return the parts of the partition for which this rank keeps a residual."""
-        return [rank]
-
-    def _split_by_part(self, residual_N: Tensor) -> dict[int, Tensor]:
-        """Return a view of each held part of a residual, without its padding."""
-        rows = zip(self._held_parts, residual_N.chunk(len(self._held_parts)), strict=True)
-        return {part: row_N[: self._partition.part_length(part)] for part, row_N in rows}
 
     def _weigh_parts(
         self, sums: Tensor, parts: Sequence[int], weights: SelectionWeights | None
@@ -372,13 +282,51 @@ class BatchedSparseReduceScatter(BatchedSparseCollective):
         # Padding may point beyond the shard. Its values are 0, so any valid index will do.
         return indices_SMC.clamp_(max=self._n - 1), self._by_shard(rows.values_MC)
 
-    def _to_indices(self, owners: int | Tensor, positions: Tensor) -> Tensor:
-        """Convert positions within the owners' parts to indices of the shard."""
-        block = self._partition.block
-        block_starts = positions & -block  # rounds down, because `block` is a power of two
-        # For each earlier block of this owner, skip one block of every other owner.
-        indices = positions.add(block_starts, alpha=self._size - 1)
-        return indices.add_(owners, alpha=block)
+
+class GpuSliceLeaders(BatchedSparseReduceScatter):
+    """Runs `slice_leaders.py` on a GPU."""
+
+    def __init__(
+        self,
+        n: int,
+        size: int,
+        coding: SparseEncoding,
+        inbox: np.ndarray,
+        me: int | None,
+        device: torch.device,
+        leaders: SliceLeaders,
+    ) -> None:
+        self._leaders = leaders
+        self._results_overlap = leaders.gathers
+        self._results_per_sender = leaders.results_per_slice
+        super().__init__(n, size, coding, inbox, me, device)
+
+    def _partition_among_senders(self) -> None:
+        self._hold_parts(self._leaders.led_slices(self._rank), self._device)
+
+    def _run_rounds(
+        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
+    ) -> _Exchange:
+        residual_LN = self._begin_residual(feedback.decay)
+
+        def sum_and_select(
+            received: np.ndarray, rows: slice, is_first: bool
+        ) -> Generator[AsyncOpHandle, None, np.ndarray]:
+            codec = self._scatter if is_first else self._gather
+            rounds.validate(received, codec.nbytes, codec.capacity)
+            pinned = pinned_copy(torch.from_numpy(received), self._device)
+            summands = codec.decode(pinned.to(self._device, non_blocking=True))
+            sums_LN = residual_LN if is_first else residual_LN[rows]
+            _add_to_rows(sums_LN, summands.indices_MC, summands.values_MC)
+            scores_LN = self._weigh_parts(sums_LN, self._held_parts[rows], feedback.weights)
+            largest = select_topk_in_rows(sums_LN, self._gather.capacity, scores_LN)
+            messages, sent = self._gather.encode(largest)
+            _add_to_rows(sums_LN, largest.indices_MC, -sent)
+            return (yield from rounds.seal_on_host(messages))
+
+        messages_MB = yield from rounds.seal_on_host(self._encode_for_owners(feedback))
+        results = yield from self._leaders.run_hops(messages_MB, sum_and_select)
+        return self._leaders.store_results(results, self._inbox, rounds, self._gather)
 
 
 class GpuDisjointPartitionTopk(BatchedSparseCollective):
@@ -448,12 +396,12 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         return (positions_MC + starts_M1).clamp_(max=self._n - 1)
 
 
-def add_in_fixed_order(vector_N: Tensor, indices_K: Tensor, values_K: Tensor) -> None:
-    """Add values at indices that may repeat, with the same rounding on every rank. Local."""
-    if vector_N.is_cuda:
-        vector_N.index_put_((indices_K,), values_K, accumulate=True)
-    else:  # on a CPU, `index_put_` adds in several threads, so its order is not fixed
-        vector_N.index_add_(0, indices_K, values_K)
+def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
+    """Add sparse vectors to a matrix; each row gets the same number of consecutive vectors."""
+    n_rows, n = matrix_LN.shape
+    starts_L1 = torch.arange(0, n_rows * n, n, device=matrix_LN.device).unsqueeze(1)
+    indices = columns.reshape(n_rows, -1) + starts_L1
+    matrix_LN.view(-1).index_put_((indices.flatten(),), values.flatten(), accumulate=True)
 
 
 def _encode_and_subtract(

@@ -93,7 +93,7 @@ class SparseOrDenseSelector:
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
-        self._counts = TopkCountScheduler(config, shards)
+        self.counts = TopkCountScheduler(config, shards)
         self._fallback: DenseAllreduceFallback | None = None
         """With kind = "auto", finds the buckets for which a dense all-reduce is faster."""
         if not all(self._always_dense):
@@ -104,10 +104,7 @@ class SparseOrDenseSelector:
 
     @property
     def is_timing_buckets(self) -> bool:
-        """True if this step communicates its gradient buckets one by one, in order to time each.
-
-        The timings decide between top-k and a dense all-reduce.
-        """
+        """True if this step runs its buckets one by one, to compare top-k with dense sums."""
         return self._fallback is not None and self._fallback.is_timing
 
     @property
@@ -120,12 +117,9 @@ class SparseOrDenseSelector:
         return self.is_dense != self._always_dense
 
     def choose_k_and_modes(self, step: int) -> None:
-        """Decide for each gradient bucket whether this step uses top-k, and with which k. Local.
-
-        The other buckets are all-reduced densely.
-        """
+        """Decide for each bucket whether this step uses top-k, and with which k. Local."""
         self._step = step
-        is_dense_step = self._counts.set_counts_for_step(step)
+        is_dense_step = self.counts.set_counts_for_step(step)
         if is_dense_step:
             self.is_dense = [True] * len(self._always_dense)
         elif self._fallback:
@@ -133,13 +127,6 @@ class SparseOrDenseSelector:
             self.is_dense = [always or by_timing for always, by_timing in reasons]
         else:
             self.is_dense = list(self._always_dense)
-
-    def propose_topk_count(self, feedback: AnyErrorFeedback) -> Generator[AsyncOpHandle, None, int]:
-        """Return how many elements of a gradient shard this node proposes to send next. Local.
-
-        This is a generator, which yields the handles of GPU copies to wait on.
-        """
-        return self._counts.propose_topk_count(feedback)
 
     def retune_k_and_modes(
         self,
@@ -158,7 +145,7 @@ class SparseOrDenseSelector:
         """
         now = time.perf_counter()
         step_s = now - self._step_start
-        self._counts.adopt_proposed_counts(proposed_k, compute_s=step_s - exposed_s)
+        self.counts.adopt_proposed_counts(proposed_k, compute_s=step_s - exposed_s)
         if self._fallback and self._step >= self._warmup_steps:  # time only the final density
             bucket_s = [exchange_s.get(bucket, 0.0) for bucket in range(len(apply_s))]
             self._fallback.record_step_times(step_s, bucket_s, apply_s)
@@ -174,26 +161,13 @@ class SparseOrDenseSelector:
         return {"retry_share": self._fallback.retry_s / self._fallback.total_s}
 
     def k_and_modes_for_checkpoint(self) -> dict[str, Counter]:
-        """Return the gradient buckets' tuned top-k sizes for a checkpoint. Local.
-
-        It also records which buckets use a dense all-reduce instead.
-        """
+        """Return the tuned k and the dense buckets, for a checkpoint. Local."""
         modes = self._fallback.choices_for_checkpoint() if self._fallback else {}
-        return self._counts.counts_for_checkpoint() | modes
-
-    def roll_back_topk_counts(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the tuned top-k sizes from a snapshot, when training steps are undone. Local.
-
-        The measured communication times are kept.
-        """
-        self._counts.restore_tuned_counts(counters)
+        return self.counts.counts_for_checkpoint() | modes
 
     def restore_k_and_modes(self, counters: Mapping[str, Counter]) -> None:
-        """Restore the gradient buckets' tuned top-k sizes from a checkpoint. Local.
-
-        It also restores which buckets use a dense all-reduce instead.
-        """
-        self._counts.restore_tuned_counts(counters)
+        """Restore the result of `k_and_modes_for_checkpoint`. Local."""
+        self.counts.restore_tuned_counts(counters)
         if self._fallback:
             self._fallback.restore_choices(counters)
 

@@ -7,11 +7,12 @@
     3. exchange           `SparseCollective`    the messages between the nodes
     4. apply              `UpdateWriter`        to the weights, the gradient or the optimizer
 
-The first three form the bucket's task, `_sum_bucket`. It starts during the backward pass, unless
-clipping needs the whole gradient, and `finish` waits for it. `apply` runs the last stage.
+The first three form a task, `_sum_buckets`. It starts during the backward pass, unless clipping
+needs the whole gradient, and `finish` waits for it. The buckets that start after the backward pass
+share one task and its messages (`BucketBundles`). `apply` runs the last stage.
 
 With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
-it is one of `gradient_shards.KINDS`, or its GPU version.
+it is one of `gradient_shards.KINDS`. GPUs have their own versions of all of them.
 
 The formulas, and the terms sender, bucket and shard, are in this package's `__init__.py`.
 """
@@ -39,6 +40,7 @@ from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
+from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.cpu_shards import CpuShards
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
@@ -55,6 +57,7 @@ from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import Counter, Placed, State
+from hpctrain.transport.bundled_transfers import run_together
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 if TYPE_CHECKING:
@@ -111,7 +114,6 @@ class TopkExchange(Exchange):
 
         self._routing = GroupRouting(config, context, self._senders)
         leaders = self._routing.leaders
-        self._routes = leaders.routes if leaders else None
 
         # Set up top-k selection. A single sender sends nothing, so it does not select.
         arguments = (config, context, self._buckets, self._senders, leaders)
@@ -133,7 +135,7 @@ class TopkExchange(Exchange):
         )
 
         self._node_sum = self._make_node_sum(context)
-        self._connect_to_backward(context)
+        self._connect_to_backward(context, self._shards.kind if is_builtin else None)
         self._writer: UpdateWriter
         if context.on_host:
             self._writer = CpuUpdateWriter(flat, self.route, self.kernel, self._borrowed)
@@ -181,11 +183,12 @@ class TopkExchange(Exchange):
                 return HorovodSum(self._flat, self._buckets, reducer)
         return SharedMemorySum(self._flat, self._buckets, self._shards.memory)
 
-    def _connect_to_backward(self, context: ExchangeContext) -> None:
+    def _connect_to_backward(self, context: ExchangeContext, builtin_kind: str | None) -> None:
         """Set up how gradients arrive, and how their communication overlaps backward. Local."""
         flat = context.flat
+        is_large = flat.n_params >= MIN_THREADED_PARAMS
         self._pipeline = BucketPipeline(
-            threaded=flat.n_params >= MIN_THREADED_PARAMS and context.comm.any_thread,
+            threaded=is_large and context.comm.any_thread,
             device=flat.grads_P.device,
             stream=self._gpu_sums.stream if self._gpu_sums else None,
         )
@@ -197,7 +200,7 @@ class TopkExchange(Exchange):
             flat, self._buckets, self._on_bucket_ready, any_order=any_order
         )
         self._deferred: list[int] = []
-        """The ready buckets whose tasks start in `finish`."""
+        """The ready buckets whose own tasks start in `finish`."""
         self._bucket_of = {p: bucket.index for bucket in self._buckets for p in bucket.parameters}
         self._borrowed: dict[int, torch.Tensor] = {}
         """The gradients that `borrow_gradient` has taken in this step, by the parameter's index."""
@@ -212,9 +215,18 @@ class TopkExchange(Exchange):
         reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
         self.starts_early = not (self._clips or reads_shifted_weights)
 
+        has_small = self._config.comes_last(flat.shapes[-1])
+        small_bucket = self._buckets[-1].index if has_small and not self._gpu_sums else None
+        self._bundles = BucketBundles(
+            self._senders,
+            self._routing.leaders,
+            builtin_kind,
+            small_bucket,
+            overlaps=self.starts_early and is_large,
+        )
+
     @property
     def awaited_bucket_index(self) -> int:
-        """Index of the gradient bucket whose communication this rank is waiting for, or -1."""
         return max(self._pipeline.awaited_bucket_index, self._node_sum.awaited_bucket_index)
 
     def summed_gradient(self, position: int) -> torch.Tensor | SparseVector:
@@ -266,7 +278,6 @@ class TopkExchange(Exchange):
             params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._senders.count)
 
     def restore_shifted_parameters(self) -> None:
-        """Restore the weights, bit for bit, after `shift_parameters`. Local."""
         if self._saved_params_P is not None:
             self._flat.params_P.copy_(self._saved_params_P)
 
@@ -279,12 +290,12 @@ class TopkExchange(Exchange):
         self._lr = lr if self.gives == "update" else 1.0
         self._policy.choose_k_and_modes(self._step)
         self._pipeline.sequential = self._policy.is_timing_buckets
+        self._bundles.begin_step(self._policy.is_dense, is_timed=self._pipeline.sequential)
         self._armed = True
         if self.starts_early:
             self._bucket_hooks.arm()
 
     def disarm(self) -> None:
-        """Make the next backward pass only accumulate gradients, like DDP's `no_sync`. Local."""
         self._armed = False
         self._bucket_hooks.disarm()
 
@@ -296,10 +307,6 @@ class TopkExchange(Exchange):
         return True
 
     def finish(self) -> bool:
-        """Wait until all gradient buckets are communicated; return True if finite. Collective.
-
-        The result is False if any rank's gradient contained inf or NaN.
-        """
         if not self._armed:
             raise RuntimeError("finish() needs this step's learning rate; call arm(lr) first")
         self._armed = False
@@ -370,14 +377,10 @@ class TopkExchange(Exchange):
                 part.take_residual_snapshot()
 
     def roll_back_residual(self) -> None:
-        """Roll top-k's error-feedback state back to its snapshot. Local.
-
-        This restores the residuals, the step number and the tuned k after discarded steps.
-        """
         if self._rollback is None:
             return
         self._step, counters = self._rollback
-        self._policy.roll_back_topk_counts(counters)
+        self._policy.counts.restore_tuned_counts(counters)  # the measured times are kept
         for part in self._shards.iter_objects_with_residual():
             part.roll_back_residual()
         if self.adam_rule and self._rollback_rule:
@@ -389,20 +392,12 @@ class TopkExchange(Exchange):
             self.arm(self._lr)
 
     def drop_residual_snapshot(self) -> None:
-        """Drop the rollback snapshot of top-k's error-feedback state; later steps are final.
-
-        Local.
-        """
         self._rollback = None
         self._rollback_rule = None
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
 
     def metrics_to_log(self) -> dict[str, float]:
-        """Return the last step's top-k metrics, such as the density, for metrics.jsonl. Local.
-
-        They are identical on all ranks.
-        """
         return self._metrics
 
     def remove_hooks(self) -> None:
@@ -519,13 +514,15 @@ class TopkExchange(Exchange):
             # An unused parameter keeps its old residual, but its bucket starts only in `finish`.
             overwrites = self.route.overwrites_residual and self._bucket_hooks.armed
             feedback.receive_gradient(self._locate_gradient(bucket), overwrites_residual=overwrites)
+        if self._bundles.take(bucket):
+            return
         if self._clips:
             # The clipping factor depends on the buckets that are still to come.
             self._deferred.append(bucket)
         elif self._gpu_sums and self._policy.is_dense[bucket] and not is_timed:
             self._start_dense_gpu_bucket(self._gpu_sums, bucket)
         else:
-            self._pipeline.start(bucket, self._sum_bucket(bucket))
+            self._pipeline.start(bucket, self._sum_buckets([bucket]))
 
     def _start_dense_gpu_bucket(self, sums: GpuDenseSums, bucket: int) -> None:
         """Launch a bucket's NCCL all-reduce from this thread, or else defer it to `finish`."""
@@ -534,7 +531,7 @@ class TopkExchange(Exchange):
             # the other ranks have finished their backward pass.
             self._deferred.append(bucket)
             return
-        task = self._sum_bucket(bucket)
+        task = self._sum_buckets([bucket])
         with sums.use_side_stream():
             first_handle = next(task)  # runs the task until it has launched the all-reduce
             self._pipeline.start(bucket, chain([first_handle], task))
@@ -543,12 +540,14 @@ class TopkExchange(Exchange):
         """Start the buckets that had to wait for the end of the backward pass. Collective."""
         self._node_sum.end_backward(needs_all=self._clips)
         self._clip_factor = self._shards.compute_clip_factor()
+        if bundle := self._bundles.last:
+            self._pipeline.start(bundle[0], self._sum_buckets(bundle), after_backward=True)
         for bucket in self._deferred:
-            self._pipeline.start(bucket, self._sum_bucket(bucket))
+            self._pipeline.start(bucket, self._sum_buckets([bucket]), after_backward=True)
         self._deferred.clear()
 
-    def _sum_bucket(self, bucket: int) -> BucketTask:
-        """Add error feedback to one gradient bucket, and sum it or its top k. Collective.
+    def _sum_buckets(self, buckets: Sequence[int]) -> BucketTask:
+        """Add error feedback to gradient buckets, and sum them or their top k. Collective.
 
         This is a generator, which yields the non-blocking requests that it must wait for.
         """
@@ -560,17 +559,21 @@ class TopkExchange(Exchange):
         if is_power_of_two:  # dividing the learning rate is then exact, and saves a pass
             lr /= divisor
             divisor = 1
-        yield from self._node_sum.complete(bucket, divisor)
+        yield from self._node_sum.complete(buckets, divisor)
 
-        own = self._shards.own.get(bucket)  # None if this node has more ranks than shards
-        if own:
-            self._begin_selection(bucket, own, lr)
-        if self._gpu_sums and self._policy.is_dense[bucket]:
-            yield from self._all_reduce_on_gpu(self._gpu_sums, bucket)
-        elif own:
-            yield from self._exchange_shard(bucket, own)
-        if feedback := self._cpu_feedback.get(bucket):
-            feedback.receive_gradient(None)  # the rest of the backward pass can reuse that memory
+        tasks = []
+        for bucket in buckets:
+            own = self._shards.own.get(bucket)  # None if this node has more ranks than shards
+            if own:
+                self._begin_selection(bucket, own, lr)
+            if self._gpu_sums and self._policy.is_dense[bucket]:
+                tasks.append(self._all_reduce_on_gpu(self._gpu_sums, bucket))
+            elif own:
+                tasks.append(self._exchange_shard(bucket, own))
+        yield from run_together(tasks, tag=buckets[0])
+        for bucket in buckets:
+            if feedback := self._cpu_feedback.get(bucket):
+                feedback.receive_gradient(None)  # the backward pass can reuse that memory
 
     def _all_reduce_on_gpu(self, sums: GpuDenseSums, bucket: int) -> BucketTask:
         """Replace a bucket's gradient by the sum of all senders' accumulators. Collective."""
@@ -614,21 +617,22 @@ class TopkExchange(Exchange):
     def _exchange_shard(self, bucket: int, own: OwnShard) -> BucketTask:
         """Sum this rank's shard of a bucket over the senders, through MPI. Collective."""
         shard, feedback = own
-        phase_comms = self._senders.phase_comms
-        dense_comm = phase_comms[-1]
+        dense_comm = self._senders.phase_comms[-1]
 
         if self._policy.is_dense[bucket] or shard.sparse is None:
             yield from feedback.prefetch_full_accumulator()
-            header = yield from shard.dense_allreduce(feedback, dense_comm, self._routes, bucket)
+            route = self._bundles.dense_route(bucket)
+            header = yield from shard.dense_allreduce(feedback, dense_comm, route)
             self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
             return
 
         step = self._step
         selector = self._selector
-        proposed_k = yield from self._policy.propose_topk_count(feedback)
-        # With groups of nodes, this is the generator `SliceLeaderCollective.exchange`. Otherwise
-        # see `GradientShards._build_collective`.
-        exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phase_comms)
+        proposed_k = 0
+        if self._config.tune:
+            proposed_k = yield from self._policy.counts.propose_topk_count(feedback)
+        phases = self._bundles.phases
+        exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phases)
         xi_every = self._config.xi_every
         if xi_every and step % xi_every == 0:
             header, *xi_squares = yield from exchange_and_measure_error(

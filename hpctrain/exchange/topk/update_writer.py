@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from hpctrain.compress.numba_fallback import ChosenKernel
@@ -46,7 +47,9 @@ class UpdateWriter(ABC):
     def write_dense(self, bucket: GradientBucket, shards: _Shards) -> None:
         """Write the sum of a bucket that was all-reduced."""
         for shard in shards:
-            sum_N = numpy_to_device(shard.sum_N, self._vector_P.device)
+            sum_N = torch.from_numpy(shard.sum_N)
+            if self._vector_P.is_cuda:
+                sum_N = numpy_to_device(shard.sum_N, self._vector_P.device)
             part_N = self._vector_P[shard.layout.start : shard.layout.stop]
             if self._subtracts:
                 part_N.sub_(sum_N)
@@ -125,11 +128,7 @@ class CpuUpdateWriter(UpdateWriter):
         for shard in shards:
             if shard.sparse is None:
                 continue  # an empty shard has no collective
-            results: Iterable[tuple[np.ndarray, np.ndarray]]
-            if isinstance(shard.sparse, BatchedSparseCollective):
-                results = [shard.sparse.concatenated_results(step)]
-            else:
-                results = shard.sparse.results(step, bucket.index)
+            results = shard.sparse.results(step, bucket.index)
             offset = shard.layout.start - bucket.start
             for indices_K, values_K in results:  # copied, since a collective may reuse its arrays
                 indices.append(indices_K + offset)

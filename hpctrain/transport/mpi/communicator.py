@@ -10,7 +10,7 @@ Every call accepts buffers of any size; `large_counts.py` divides those that are
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import accumulate, pairwise
 from typing import TYPE_CHECKING
 
@@ -118,6 +118,20 @@ class MpiRequestHandle:
     def _raise_size_mismatch(self, arrived: str) -> None:
         self._done = True
         raise _size_mismatch(arrived, self._expected_bytes)
+
+
+class _RequestsHandle:
+    """Handle of several requests, which keeps their buffers alive."""
+
+    def __init__(self, requests: list[MPI.Request], buffers: Sequence[np.ndarray]) -> None:
+        self._requests = requests
+        self._buffers = buffers
+
+    def test(self) -> bool:
+        return MPI.Request.Testall(self._requests)
+
+    def wait(self) -> None:
+        poll_until(self.test)
 
 
 class MpiCommunicator(CommunicatorBase):
@@ -309,6 +323,30 @@ class MpiCommunicator(CommunicatorBase):
         check_contiguous_array(buffer)
         with time_communication(self.ledger):
             return self._start_recv(buffer, source, tag + _FIRST_USER_TAG, self.ledger)
+
+    def isend_irecv(
+        self, sends: Mapping[int, np.ndarray], receives: Mapping[int, np.ndarray], tag: int = 0
+    ) -> AsyncOpHandle:
+        """Start all transfers with little Python for each, since there may be hundreds. Local."""
+        buffers = [*sends.values(), *receives.values()]
+        sizes = [buffer.nbytes for buffer in buffers]
+        if not sizes or min(sizes) == 0 or max(sizes) > large_counts.MAX_COUNT:
+            return super().isend_irecv(sends, receives, tag)
+        began_s = time.perf_counter()
+        tag += _FIRST_USER_TAG
+        requests = []
+        for source, buffer in receives.items():
+            requests.append(self._comm.Irecv((buffer, MPI.BYTE), source, tag))
+        node_of = self.topology.node_of
+        for dest, buffer in sends.items():
+            requests.append(self._comm.Isend((buffer, MPI.BYTE), dest, tag))
+            if node_of[dest] == node_of[self.rank]:
+                self.ledger.bytes_sent_intra += buffer.nbytes
+            else:
+                self.ledger.bytes_sent_inter += buffer.nbytes
+        self._resource.unmatched += len(sends) - len(receives)
+        self.ledger.seconds += time.perf_counter() - began_s
+        return _RequestsHandle(requests, buffers)
 
     def isend_broadcast_chunk(self, buffer: np.ndarray, dest: int) -> AsyncOpHandle:
         self.count_p2p_bytes_sent(dest, buffer.nbytes)

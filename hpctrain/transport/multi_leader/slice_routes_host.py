@@ -11,14 +11,13 @@ a hop is one phase of messages.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Generator, Sequence
 from itertools import chain
 
 import numpy as np
 
+from hpctrain.transport.bundled_transfers import DenseRoute
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
-from hpctrain.transport.communicator_base import join_handles
 from hpctrain.transport.multi_leader.slice_routes import find_slice_leaders
 
 
@@ -38,37 +37,36 @@ class HostHop:
         sources: Sequence[Sequence[int]],
     ) -> None:
         self._comm = comm
-        self._n_received = sum(map(len, sources))
-        self._rows_to: dict[int, list[int]] = defaultdict(list)
-        for row, peers in enumerate(destinations):
-            for peer in peers:
-                self._rows_to[peer].append(row)
-        self._rows_from: dict[int, list[int]] = defaultdict(list)
-        for row, peer in enumerate(chain.from_iterable(sources)):
-            self._rows_from[peer].append(row)
+        sent = [(peer, row) for row, peers in enumerate(destinations) for peer in peers]
+        received = [(peer, row) for row, peer in enumerate(chain.from_iterable(sources))]
+        self._sent_rows, self._sends = _sort_by_peer(sent)
+        received_rows, self._receives = _sort_by_peer(received)
+        self._received_places = received_rows.argsort()
+        self._own_sent = self._sends.pop(comm.rank, slice(0))
+        self._own_received = self._receives.pop(comm.rank, slice(0))
 
-    def send(self, rows: np.ndarray, tag: int) -> Generator[AsyncOpHandle, None, np.ndarray]:
+    def send(self, rows_RB: np.ndarray, tag: int) -> Generator[AsyncOpHandle, None, np.ndarray]:
         """Send the rows, and return those that arrive, in the order of `sources`. Collective.
 
         It yields the handle to wait on. Transfers that overlap in time need different tags.
         """
-        comm = self._comm
-        width = rows.shape[1]
-        handles = []
-        parts = {comm.rank: rows[self._rows_to[comm.rank]]}
-        for peer, places in self._rows_from.items():
-            if peer != comm.rank:
-                parts[peer] = np.empty((len(places), width), rows.dtype)
-                handles.append(comm.irecv(parts[peer], peer, tag))
-        for peer, places in self._rows_to.items():
-            if peer != comm.rank:
-                handles.append(comm.isend(rows[places], peer, tag))
-        yield join_handles(handles)
+        outbox = rows_RB[self._sent_rows]
+        inbox = np.empty((len(self._received_places), rows_RB.shape[1]), rows_RB.dtype)
+        inbox[self._own_received] = outbox[self._own_sent]
+        sends = {peer: outbox[rows] for peer, rows in self._sends.items()}
+        receives = {peer: inbox[rows] for peer, rows in self._receives.items()}
+        yield self._comm.isend_irecv(sends, receives, tag)
+        received_RB: np.ndarray = inbox[self._received_places]
+        return received_RB
 
-        received = np.empty((self._n_received, width), rows.dtype)
-        for peer, places in self._rows_from.items():
-            received[places] = parts[peer]
-        return received
+
+def _sort_by_peer(pairs: list[tuple[int, int]]) -> tuple[np.ndarray, dict[int, slice]]:
+    """Sort (peer, row) pairs, and return their rows and the range of each peer among them."""
+    peers, rows = np.array(sorted(pairs)).T
+    ranges = {
+        peer: slice(*peers.searchsorted((peer, peer + 1)).tolist()) for peer in set(peers.tolist())
+    }
+    return rows.copy(), ranges
 
 
 class HostRoutes:
@@ -80,6 +78,7 @@ class HostRoutes:
 
     Attributes:
         led: The L slices that this rank leads in its group, ascending. It owns one of them.
+        owned_row: The place of that slice among them.
         to_leaders: Takes M rows, and gives every member's row for each led slice.
         to_owners: Takes L rows, and gives every group's row for the owned slice.
         from_owners: Takes the row of the owned slice, and gives L rows.
@@ -92,6 +91,8 @@ class HostRoutes:
         group = group_of[comm.rank]
         leaders_MG = find_slice_leaders(group_of)
         self.led = [index for index in range(comm.size) if leaders_MG[index][group] == comm.rank]
+        place = self.led.index(comm.rank)
+        self.owned_row = slice(place, place + 1)
 
         members = [rank for rank in range(comm.size) if group_of[rank] == group]
         members_by_slice = [members] * len(self.led)
@@ -107,23 +108,16 @@ class HostRoutes:
         leaders_LG = [leaders_MG[index] for index in self.led]
         self.between_leaders = HostHop(comm, leaders_LG, leaders_LG)
 
-    def allreduce(self, vector_N: np.ndarray, tag: int) -> Generator[AsyncOpHandle, None, None]:
-        """Sum a dense vector in place, and yield the handles to wait on. Collective.
+    def dense_route(self, *, gathers: bool) -> DenseRoute:
+        """Return an all-reduce in the hops of "gather" if that costs no more, else of "owner".
 
         The groups together send each other 2 (G - 1) times the vector, whatever their sizes.
         """
-        n_slices = len(self.group_of)
-        padding = -len(vector_N) % n_slices  # up to the next multiple of n_slices
-        slices_MB = np.pad(vector_N, (0, padding)).reshape(n_slices, -1)
-        summands = yield from self.to_leaders.send(slices_MB, tag)
-        summands = yield from self.to_owners.send(_sum_by_slice(summands, len(self.led)), tag)
-        sums_LB = yield from self.from_owners.send(_sum_by_slice(summands, 1), tag)
-        sums_MB = yield from self.to_members.send(sums_LB, tag)
-        vector_N[:] = sums_MB.reshape(-1)[: len(vector_N)]
-
-
-@np.errstate(all="ignore")  # the caller looks for inf and NaN in the result
-def _sum_by_slice(rows: np.ndarray, n_slices: int) -> np.ndarray:
-    """Return one row for each slice: the sum of its consecutive rows."""
-    sums: np.ndarray = rows.reshape(n_slices, len(rows) // n_slices, -1).sum(axis=1)
-    return sums
+        n_led = len(self.led)
+        between_groups: list[tuple[HostHop, int | None]]
+        if gathers and max(self.group_of) == 1:
+            between_groups = [(self.between_leaders, n_led)]
+        else:
+            between_groups = [(self.to_owners, 1), (self.from_owners, None)]
+        stages = [(self.to_leaders, n_led), *between_groups, (self.to_members, None)]
+        return DenseRoute(len(self.group_of), stages)

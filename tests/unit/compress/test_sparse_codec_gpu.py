@@ -1,4 +1,4 @@
-"""The codec for GPUs, run on CPU tensors, writes and reads the messages of the CPU's codec."""
+"""The codecs for GPUs and for slice leaders write and read the messages of the CPU's codec."""
 
 from __future__ import annotations
 
@@ -12,11 +12,13 @@ from hpctrain.compress.topk.sparse_codec import (
     CorruptMessageError,
     SparseEncoding,
     SparseMessageHeader,
-    read_headers,
     seal_messages,
     split_into_slots,
+    sum_headers,
+    validate_messages,
 )
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
+from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
 
 N = 200_000
 CAPACITY = 21
@@ -62,19 +64,43 @@ def test_each_codec_reads_the_messages_of_the_other(index, value, scale):
     assert torch.equal(decoded.indices_MC[rows.valid_MC], rows.indices_MC[rows.valid_MC])
 
 
+@pytest.mark.parametrize("scale", [1.0, 1e-39, 1e37])
+@pytest.mark.parametrize("value", ["float32", "float16", "bfloat16", "sign"])
+@pytest.mark.parametrize("index", ["uint32", "block16"])
+def test_the_ragged_codec_writes_the_messages_of_the_others(index, value, scale):
+    coding = SparseEncoding(index, value)
+    codec = RaggedSparseCodec(N, CAPACITY, coding)
+    rows = make_rows(scale)
+    indices_K, values_K = (
+        part[rows.valid_MC].numpy() for part in (rows.indices_MC, rows.values_MC)
+    )
+    messages_MB, sent_K = codec.encode(RaggedEntries(np.array(COUNTS), indices_K, values_K))
+    _, expected_MC = BatchedSparseCodec(N, CAPACITY, coding).encode(rows)
+    np.testing.assert_array_equal(sent_K, expected_MC[rows.valid_MC])
+
+    seal_messages(messages_MB, 3, 5, HEADER)
+    slots = split_into_slots(messages_MB.ravel(), len(COUNTS), N, CAPACITY, coding)
+    _, slot_indices, slot_values = zip(*(slot.decode(3, 5) for slot in slots), strict=True)
+    by_slots = COUNTS, np.concatenate(slot_indices), np.concatenate(slot_values)
+    for decoded in (codec.decode(messages_MB), by_slots):
+        np.testing.assert_equal(tuple(decoded), (COUNTS, indices_K, sent_K))
+
+
 @pytest.mark.parametrize("value", [np.nan, -np.inf])
 def test_the_headers_say_which_messages_are_finite(value):
     rows = make_rows()
     rows.values_MC[3, 2] = value
-    fields = read_headers(seal(rows), 3, 5, N, CAPACITY, SparseEncoding())
-    assert [field.tolist() for field in fields] == [[1, 1, 1, 0], [2.5] * 4, [7] * 4]
+    messages_MB = seal(rows)
+    assert validate_messages(messages_MB[:3], 3, 5, CAPACITY)
+    assert not validate_messages(messages_MB, 3, 5, CAPACITY)
+    assert sum_headers(messages_MB) == (4 * 2.5, 7)
 
 
 def test_a_misplaced_or_damaged_message_is_refused():
     messages_MB = seal(make_rows())
     for step, bucket in ((4, 5), (3, 6)):
         with pytest.raises(CorruptMessageError, match="out of step"):
-            read_headers(messages_MB, step, bucket, N, CAPACITY, SparseEncoding())
+            validate_messages(messages_MB, step, bucket, CAPACITY)
     messages_MB[2, 60] ^= 1
     with pytest.raises(CorruptMessageError, match="damaged"):
-        read_headers(messages_MB, 3, 5, N, CAPACITY, SparseEncoding())
+        validate_messages(messages_MB, 3, 5, CAPACITY)

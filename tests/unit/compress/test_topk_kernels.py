@@ -107,8 +107,9 @@ def test_reading_the_gradient_in_place_matches_a_scaled_copy_bitwise(kernel):
     starts = [0, 7, 5000, 5001]
     for grad_N, expected_bits in zip(grads_SN, expected, strict=True):
         parts = dict(zip(starts, np.split(grad_N, starts[1:]), strict=True))
-        feedback.borrowed = BorrowedGradient(parts, 1 / 3)
-        sample_N = feedback.borrowed.read(slice(9, 7000, 13))
+        borrowed = BorrowedGradient(parts, 1 / 3)
+        feedback.receive_gradient(borrowed)
+        sample_N = borrowed.read(slice(9, 7000, 13))
         np.testing.assert_array_equal(sample_N, grad_N[9:7000:13] * np.float32(1 / 3))
         feedback.begin_step(1.0)
         picked = feedback.select_topk(selector, 200)

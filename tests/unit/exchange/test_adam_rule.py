@@ -17,7 +17,7 @@ from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Topk
-from hpctrain.exchange.topk.sparse_reduce_scatter import BlockCyclicPartition
+from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.state import StridedRange
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu

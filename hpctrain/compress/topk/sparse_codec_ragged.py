@@ -1,0 +1,134 @@
+"""Encodes and decodes many sparse messages at once on a CPU, from one list of entries.
+
+Slice leaders use it, since a rank has a message for every node of the job. The number of NumPy
+calls does not depend on the number of messages. The wire format and the rounding are those of
+`sparse_codec.py`, whose `seal_messages` and `validate_messages` write and check the headers.
+
+Shapes: M messages, K entries of all messages, C entries of a message's capacity, B bytes.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from hpctrain.compress.topk.sparse_codec import (
+    BLOCK_BITS,
+    COUNT_WORD,
+    FINITE_WORD,
+    SCALE_WORD,
+    SparseEncoding,
+)
+
+_EXPONENT_MASK = np.uint32(0x7F800000)
+"""The exponent bits of a float32. Keeping only these rounds down to a power of two."""
+_HALF_DTYPES = {"float16": torch.float16, "bfloat16": torch.bfloat16}
+
+
+class RaggedEntries(NamedTuple):
+    """The entries of M sparse vectors, one vector after the other."""
+
+    counts_M: np.ndarray
+    positions_K: np.ndarray
+    """The index of each entry within its vector; ascending within a vector."""
+    values_K: np.ndarray
+    """Finite float32 values."""
+
+
+class RaggedSparseCodec:
+    """Converts between `RaggedEntries` and (M, B) uint8 messages that have indices and values.
+
+    Args:
+        n: Length of the dense vectors.
+        capacity: Maximum number of entries in a message.
+        coding: The wire formats of indices and values.
+    """
+
+    def __init__(self, n: int, capacity: int, coding: SparseEncoding) -> None:
+        self.n = n
+        self.capacity = capacity
+        self.coding = coding
+        self.nbytes = coding.message_nbytes(n, capacity)
+        self._block_counts, self._indices, self._values = coding.message_sections(n, capacity)
+        self._index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
+        self._columns_C = np.arange(capacity)
+
+    def encode(self, entries: RaggedEntries) -> tuple[np.ndarray, np.ndarray]:
+        """Return the messages, and the (K,) values as the receivers will decode them."""
+        counts_M, positions_K, values_K = entries
+        n_messages = len(counts_M)
+        messages_MB = np.zeros((n_messages, self.nbytes), np.uint8)
+        words = messages_MB.view(np.uint32)
+        words[:, COUNT_WORD] = counts_M
+        words[:, FINITE_WORD] = True
+        is_used_MC = self._columns_C < counts_M[:, None]
+
+        # A cast to 16 bits keeps the offset within the block.
+        indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
+        indices_MC[is_used_MC] = positions_K.astype(self._index_dtype)
+        if self.coding.index == "block16":
+            by_block = messages_MB[:, self._block_counts].view(np.uint32)
+            first_blocks_M = np.arange(n_messages) * by_block.shape[1]
+            blocks_K = first_blocks_M.repeat(counts_M) + (positions_K >> BLOCK_BITS)
+            by_block[:] = np.bincount(blocks_K, minlength=by_block.size).reshape(by_block.shape)
+
+        section = messages_MB[:, self._values]
+        if self.coding.value == "float32":
+            section.view(np.float32)[is_used_MC] = values_K
+            return messages_MB, values_K
+        scales_M = self._choose_scales(counts_M, values_K)
+        words.view(np.float32)[:, SCALE_WORD] = scales_M
+        scales_K = scales_M.repeat(counts_M)
+        if self.coding.value == "sign":
+            is_negative_MC = np.zeros_like(is_used_MC)
+            is_negative_MC[is_used_MC] = values_K < 0.0
+            section[:] = np.packbits(is_negative_MC, axis=1, bitorder="little")
+            return messages_MB, np.where(values_K < 0.0, -scales_K, scales_K)
+        # torch converts to and from half precision ten times faster than NumPy.
+        halves_K = torch.from_numpy(values_K / scales_K).to(_HALF_DTYPES[self.coding.value])
+        section.view(np.int16)[is_used_MC] = halves_K.view(torch.int16).numpy()
+        return messages_MB, halves_K.float().numpy() * scales_K
+
+    def decode(self, messages_MB: np.ndarray) -> RaggedEntries:
+        """Return the entries of validated messages, with int64 positions."""
+        words = messages_MB.view(np.uint32)
+        counts_M = words[:, COUNT_WORD].astype(np.int64)
+        is_used_MC = self._columns_C < counts_M[:, None]
+
+        indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
+        positions_K = indices_MC[is_used_MC].astype(np.int64)
+        if self.coding.index == "block16":
+            by_block = messages_MB[:, self._block_counts].view(np.uint32)
+            blocks = np.arange(by_block.size) % by_block.shape[1]
+            positions_K += (blocks << BLOCK_BITS).repeat(by_block.reshape(-1))
+
+        section = messages_MB[:, self._values]
+        if self.coding.value == "float32":
+            return RaggedEntries(counts_M, positions_K, section.view(np.float32)[is_used_MC])
+        scales_K = words.view(np.float32)[:, SCALE_WORD].repeat(counts_M)
+        if self.coding.value == "sign":
+            bits_MC = np.unpackbits(section, axis=1, count=self.capacity, bitorder="little")
+            values_K = np.where(bits_MC[is_used_MC], -scales_K, scales_K)
+        else:
+            bits_K = torch.from_numpy(section.view(np.int16)[is_used_MC])
+            values_K = bits_K.view(_HALF_DTYPES[self.coding.value]).float().numpy() * scales_K
+        return RaggedEntries(counts_M, positions_K, values_K)
+
+    def _choose_scales(self, counts_M: np.ndarray, values_K: np.ndarray) -> np.ndarray:
+        """Return each message's float32 scale, as `SparseMessageBuffer` chooses it."""
+        scales_M = np.ones(len(counts_M), np.float32)
+        if self.coding.value == "bfloat16":
+            return scales_M
+        has_entries_M = counts_M > 0
+        starts = (counts_M.cumsum() - counts_M)[has_entries_M]
+        magnitudes_K = np.abs(values_K)
+        if self.coding.value == "sign":
+            sums = np.add.reduceat(magnitudes_K, starts, dtype=np.float64)
+            scales_M[has_entries_M] = sums / counts_M[has_entries_M]
+        else:
+            largest = np.maximum.reduceat(magnitudes_K, starts)
+            powers = (largest.view(np.uint32) & _EXPONENT_MASK).view(np.float32)
+            scales_M[has_entries_M] = np.maximum(powers, 2.0**-106) * 2.0**-14
+        return scales_M

@@ -1,0 +1,81 @@
+"""Decides which of top-k's buckets share their messages, and how the dense ones join them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from hpctrain.exchange.senders import Senders
+from hpctrain.exchange.topk.slice_leaders import SliceLeaders
+from hpctrain.transport.bundled_transfers import BundlingCommunicator, DenseRoute
+from hpctrain.transport.communicator import Communicator
+
+
+class BucketBundles:
+    """Collects the buckets that travel together after the backward pass. All methods are local.
+
+    These are all sparse buckets if none can start early, and otherwise only the last one, which
+    takes the small dense parameters along. All ranks start their buckets in the same order, so they
+    form the same bundle.
+
+    Args:
+        senders: The nodes or ranks that select elements.
+        leaders: The routes through multi-leader groups; None for a flat exchange.
+        kind: The name of a built-in sparse collective, or None for a user's, which may make any
+            call on its communicators and therefore shares no message.
+        small_bucket: The bucket of the small parameters, if there is one that MPI sums.
+        overlaps: False if no bucket can start during the backward pass.
+
+    Attributes:
+        phases: The communicators for `SparseCollective.exchange`.
+        last: The buckets of this step's bundle so far, in the order in which they became ready.
+    """
+
+    def __init__(
+        self,
+        senders: Senders,
+        leaders: SliceLeaders | None,
+        kind: str | None,
+        small_bucket: int | None,
+        *,
+        overlaps: bool,
+    ) -> None:
+        self._is_builtin = kind is not None
+        self._overlaps = overlaps
+        bundling = [BundlingCommunicator(comm) for comm in senders.phase_comms]
+        self.phases = cast("list[Communicator]", bundling) if kind else senders.phase_comms
+
+        self._has_leaders = leaders is not None
+        self._route: DenseRoute | None = None
+        if leaders and leaders.routes:
+            self._route = leaders.routes.dense_route(gathers=leaders.gathers)
+        elif kind == "owner":
+            stages = [(bundling[0].alltoall_hop, 1), (bundling[1].allgather_hop, None)]
+            self._route = DenseRoute(senders.count, stages)
+        elif kind == "gather" and senders.count == 2:  # more senders would exceed a ring's bytes
+            self._route = DenseRoute(1, [(bundling[0].allgather_hop, 1)])
+        self._small_bucket = small_bucket if leaders or self._route else None
+        self.begin_step((), is_timed=False)
+
+    def begin_step(self, is_dense: Sequence[bool], *, is_timed: bool) -> None:
+        """Start a new bundle. With `is_timed`, each bucket travels alone."""
+        self._is_dense = is_dense
+        self._n_sparse_left = is_dense.count(False)
+        self._bundles = self._is_builtin and self._n_sparse_left > 0 and not is_timed
+        self.last: list[int] = []
+
+    def take(self, bucket: int) -> bool:
+        """Add a ready bucket to the bundle and return True, unless it travels alone."""
+        if self._is_dense[bucket]:
+            joins = bucket == self._small_bucket
+        else:
+            self._n_sparse_left -= 1
+            takes_small_along = self._n_sparse_left == 0 and self._small_bucket is not None
+            joins = takes_small_along or not self._overlaps
+        if self._bundles and joins:
+            self.last.append(bucket)
+        return self._bundles and joins
+
+    def dense_route(self, bucket: int) -> DenseRoute | None:
+        """Return the hops of a bucket's all-reduce; None if it is MPI's own all-reduce."""
+        return self._route if self._has_leaders or bucket in self.last else None
