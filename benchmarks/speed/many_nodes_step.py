@@ -67,9 +67,13 @@ class FirstOfMany(MpiCommunicator):
         return value
 
     def allgather_json(self, value: Any) -> list[Any]:
-        """Return each node's group, with its index if `value` is such a pair."""
+        """Return what each node would send: its group, its index and group, or the same value."""
         groups = [node // NODES_PER_GROUP for node in range(self.size)]
-        return list(enumerate(groups)) if isinstance(value, tuple) else groups
+        if value == 0:
+            return groups
+        if value == (0, 0):
+            return list(enumerate(groups))
+        return [value] * self.size
 
 
 def list_resnet50_shapes() -> list[tuple[int, ...]]:

@@ -29,7 +29,7 @@ from torch import Tensor
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import numba_import_error
 from hpctrain.noise.noise_scale_estimate import GroupSums
-from hpctrain.noise.seeded_draws import draw_once_per_seed
+from hpctrain.noise.seeded_draws import draw_once_per_seed, draw_signs
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import AsyncHostCopy, pinned_copy
 
@@ -119,9 +119,7 @@ class GradientRandomProjection:
             self.sums_M = torch.zeros(SKETCH_SIZE, dtype=torch.float64, device=part_N.device)
         if not len(self._signs):
             # The signs are drawn on the CPU, so that they are the same for every kind of device.
-            generator = torch.Generator().manual_seed(self._pool_seed % 2**63)
-            bits = torch.randint(0, 2, (2 * _CHUNK,), generator=generator, device="cpu")
-            self._signs = bits.to(part_N.dtype) * 2 - 1
+            self._signs = draw_signs(self._pool_seed, 2 * _CHUNK).to(part_N.dtype)
             if not part_N.is_cpu:
                 self._signs = _upload(torch.cat([self._signs, -self._signs]), part_N.device)
         return self.sums_M

@@ -1,4 +1,4 @@
-"""Computes the first number that torch's CPU generator draws, for many seeds at once.
+"""Computes what torch's CPU generator draws, faster: signs, and the first number of many seeds.
 
 That generator is the Mersenne Twister MT19937 (Matsumoto and Nishimura 1998), seeded with the low
 32 bits of the seed. Its first output depends only on the words 0, 1 and 397 of its initial state.
@@ -41,3 +41,15 @@ def _next_state_word(word_N: np.ndarray, position: int) -> np.ndarray:
     """Return the word at `position` of MT19937's initial state, given the word before it."""
     following_N: np.ndarray = (word_N ^ (word_N >> 30)) * np.uint32(1812433253) + position
     return following_N
+
+
+def draw_signs(seed: int, count: int) -> torch.Tensor:
+    """Return `2 * torch.randint(2, (count,)) - 1` for a generator of this seed, as CPU float32.
+
+    Both libraries use the Mersenne Twister with the seed's low 32 bits, but NumPy is faster.
+    """
+    words = np.random.RandomState(seed % 2**32).randint(2**32, size=count, dtype=np.uint32)
+    signs = (words & 1).astype(np.float32)
+    signs *= 2.0
+    signs -= 1.0
+    return torch.from_numpy(signs)

@@ -7,6 +7,7 @@ threads. The state is that of `AdamWOptimizer`.
 
 from __future__ import annotations
 
+import functools
 import math
 from bisect import bisect_right
 from collections.abc import Sequence
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
 
 _BLOCK = 1 << 15
 """The number of elements on which NumPy works at a time, so that they stay in the cache."""
+_SHORT = 1 << 12
+"""Copying a shorter gradient takes less time than a call of its own."""
 _MIN_NORMAL = np.finfo(np.float32).tiny
 _NO_FLOATS = np.empty(0, np.float32)
 _NO_INDICES = np.empty(0, np.int64)
@@ -73,10 +76,16 @@ class SparseAdamWOptimizer(AdamWOptimizer):
     def _clip_grad_norm(self, max_norm: float) -> float:
         """Return the gradient's norm, and note the factor by which the update must scale it."""
         blocks = []
+        short = [_NO_FLOATS]
         for position in range(len(self._states)):
             gradient = self._source.summed_gradient(position)
             values = gradient.values_K if isinstance(gradient, SparseVector) else gradient.numpy()
-            blocks += [values[start : start + _BLOCK] for start in range(0, len(values), _BLOCK)]
+            if len(values) < _SHORT:
+                short.append(values)
+            else:
+                starts = range(0, len(values), _BLOCK)
+                blocks += [values[start : start + _BLOCK] for start in starts]
+        blocks.append(np.concatenate(short))
         squares = map_over_items(_sum_squares, blocks, [len(block) for block in blocks])
         norm = math.sqrt(math.fsum(squares))
         self._clip_factor = max_norm / norm if norm > max_norm else 1.0
@@ -85,7 +94,12 @@ class SparseAdamWOptimizer(AdamWOptimizer):
     def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         used = set(range(len(self._states))).difference(unreached)
         gradients = {position: self._read_gradient(position) for position in used}
-        factors = {position: self._compute_factors(position, lr, batch) for position in used}
+        compute_factors = functools.cache(self._compute_factors)  # most parameters have the same
+        missed, samples_missed = self._missed.tolist()
+        factors = {
+            i: compute_factors(lr, batch, self._decays[i], missed[i], samples_missed[i])
+            for i in used
+        }
 
         def update_range(start: int, stop: int) -> None:
             for position in range(bisect_right(self._stops, start), len(self._stops)):
@@ -111,15 +125,21 @@ class SparseAdamWOptimizer(AdamWOptimizer):
             shares_K = _NO_FLOATS
         return _NO_FLOATS, gradient.indices_K, gradient.values_K, shares_K
 
-    def _compute_factors(self, position: int, lr: float, batch: int | None) -> np.ndarray:
+    def _compute_factors(
+        self,
+        lr: float,
+        batch: int | None,
+        weight_decay: float,
+        missed: float,
+        samples_missed: float,
+    ) -> np.ndarray:
         """Return the scalars of a parameter's update, in the order of `update_with_numpy`."""
-        missed, samples_missed = self._missed[:, position].tolist()
         updates = self._updates - missed
         decays = updates if batch is None else (self._samples - samples_missed) / batch
         beta1 = self._b1
         beta2 = self._b2 ** self._momentum_decay_exponent(batch)
         root_scale = 1.0 / math.sqrt(1.0 - beta2**decays)
-        shrink = 1.0 - lr * self._decays[position]
+        shrink = 1.0 - lr * weight_decay
         rate = lr / (1.0 - beta1**updates)
         betas = (beta1, 1.0 - beta1, beta2, 1.0 - beta2)
         factors = (self._clip_factor, *betas, root_scale, self._eps, shrink, rate)

@@ -217,7 +217,7 @@ class AdamRule:
         """
         received = self._received[position]
         width = self._matrices[position].width
-        shares = _overdue_shares(width, received.min_rate, beta, self._flat.device).numpy()
+        shares = _overdue_shares(width, received.min_rate, beta)
         counts_R = received.counts_R.numpy()
         return shares.take(counts_R).repeat(counts_R)
 
@@ -241,7 +241,11 @@ class AdamRule:
             grad_scale: The scalar by which a fused optimizer will divide the gradients in place.
             found_inf: A scalar that is not zero if a fused optimizer will skip the step.
         """
-        find_shares = functools.cache(_overdue_shares)  # many matrices have the same width
+
+        @functools.cache  # many matrices have the same width
+        def find_shares(width: int, min_rate: float, beta: float, device: torch.device) -> Tensor:
+            return numpy_to_device(_overdue_shares(width, min_rate, beta), device)
+
         with ExitStack() as stack:
             for position, received in self._received.items():
                 moment = moments.get(position)
@@ -276,7 +280,8 @@ class AdamRule:
         return tensor.movedim(1, -1) if is_channels_last else tensor
 
 
-def _overdue_shares(width: int, min_rate: float, beta: float, device: torch.device) -> Tensor:
+@functools.lru_cache(maxsize=64)
+def _overdue_shares(width: int, min_rate: float, beta: float) -> np.ndarray:
     """Return the (width + 1,) overdue shares q of a row, by its number of received elements.
 
     If an element is sent with the probability p in each step, its gradients wait for a geometric
@@ -290,8 +295,8 @@ def _overdue_shares(width: int, min_rate: float, beta: float, device: torch.devi
     """
     others = np.arange(width + 1) - 1
     rates = np.maximum(others / max(width - 1, 1), min_rate)
-    shares = 1.0 - rates / (1.0 - (1.0 - rates) * beta)
-    return numpy_to_device(shares.astype(np.float32), device)
+    shares: np.ndarray = 1.0 - rates / (1.0 - (1.0 - rates) * beta)
+    return shares.astype(np.float32)
 
 
 def _sum_dense_squares(sum_RC: Tensor) -> tuple[Tensor, Tensor, Tensor]:
