@@ -75,10 +75,11 @@ def time_methods(args: argparse.Namespace) -> None:
 
 
 def read_whole_runs(rate: str) -> dict[str, list[Result]]:
-    """Return each method's last whole run of every seed at a link rate."""
+    """Return each method's last whole run of every seed at a link rate, with the newest commit."""
+    whole = [run for run in whole_runs.read_results(LOG) if run["is_whole"] and run["rate"] == rate]
     by_method: dict[str, dict[int, Result]] = {method: {} for method in launch.LABELS}
-    for run in whole_runs.read_results(LOG):
-        if run["is_whole"] and run["rate"] == rate:
+    for run in whole:
+        if run["commit"] == whole[-1]["commit"]:
             by_method[run["method"]][run["seed"]] = run
     return {method: list(runs.values()) for method, runs in by_method.items() if runs}
 
@@ -89,7 +90,9 @@ def format_table() -> str:
     for rate in RATES:
         for method, runs in read_whole_runs(rate).items():
             seconds = [run["step_s"] for run in runs]
-            training = f"{median(seconds):.0f} s ({min(seconds):.0f} to {max(seconds):.0f})"
+            training = f"{median(seconds):.0f} s"
+            if len(runs) > 1:
+                training += f" ({min(seconds):.0f} to {max(seconds):.0f})"
             job = f"{median(run['job_s'] for run in runs):.0f} s"
             accuracy = f"{mean(run['accuracy'] for run in runs):.2%}"
             rows.append([format_rate(rate), launch.LABELS[method], training, job, accuracy])
