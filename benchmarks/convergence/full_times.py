@@ -31,7 +31,7 @@ from hpctrain.runs.metrics.run_totals import TIME_FIELDS
 from tests.support.recorded import lines
 
 LOG = ROOT / "benchmarks/results/full_times.jsonl"
-RATES = ("100mbit", "1gbit")
+RATES = ("1gbit", "100mbit")
 RANKS_PER_NODE = 2
 PEER_BATCH = 320
 """The largest fixed batch at which dense training was as accurate as full.toml; 384 was not."""

@@ -28,7 +28,9 @@ CASES = {
 
 def format_table(results: dict[str, Any]) -> str:
     """Return the manual's table: the plain loop's step, and the other ways' steps over it."""
-    others = [way for way in COLUMNS if way != "plain"]
+    measured = {way for name in CASES for way in results[name]["ways"]}
+    columns = {way: title for way, title in COLUMNS.items() if way in measured}
+    others = [way for way in columns if way != "plain"]
     rows = []
     for name, case in CASES.items():
         ways = results[name]["ways"]
@@ -36,7 +38,7 @@ def format_table(results: dict[str, Any]) -> str:
         plain = f"{1000 * ways['plain']['step_s']:.0f} ms"
         ratios = [f"{ways[way]['over_plain']:.2f}" if way in ways else "" for way in others]
         rows.append([case.model.upper(), layout, plain, *ratios])
-    return markdown_table(["Model", "Nodes × ranks", *COLUMNS.values()], rows)
+    return markdown_table(["Model", "Nodes × ranks", *columns.values()], rows)
 
 
 if __name__ == "__main__":

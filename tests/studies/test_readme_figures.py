@@ -14,6 +14,7 @@ from benchmarks.speed import (
     node_scaling,
     plan_accuracy,
     real_model_step,
+    short_step,
     stop_cost,
     track_cost,
 )
@@ -48,6 +49,11 @@ def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
     assert full_times.format_table() in SLOW_NETWORKS.read_text()
     assert real_model_step.format_table(STEPS) in OVERHEAD.read_text()
+
+
+def test_the_table_of_short_steps_is_that_of_the_stored_results():
+    results = json.loads((ROOT / "benchmarks/results/short_step.json").read_text())
+    assert short_step.format_table(results) in OVERHEAD.read_text()
 
 
 def test_the_readme_quotes_the_stored_comparisons():
