@@ -40,9 +40,15 @@ class Waits:
     def __init__(self, monkeypatch):
         self.late, self.here = 0, Here()
         record, synchronize = FakeEvent.record, FakeEvent.synchronize
+        ranks = {}
 
         def recorded(event, *stream):
-            event.step, event.rank = self.here.step, vars(self.here)
+            # Autograd's thread counts no steps, but shares its counter of waits with its rank.
+            counter = id(event._gpu._waits_here)
+            if self.here.step:
+                ranks[counter] = vars(self.here)
+            event.rank = ranks.get(counter, {})
+            event.step = event.rank.get("step", 0)
             record(event, *stream)
 
         def synchronized(event):
@@ -87,7 +93,7 @@ def waits(monkeypatch):
         ({"exchange": BUCKETS | {"tune": {"cost": "bits"}}}, 2),
         ({"exchange": INT4}, 0),
         ({"exchange": INT4, "optimiser": {"clip_norm": 0.01}}, 0),
-        ({"exchange": INT4, "optimiser": {"sharded": True}}, 2),
+        ({"exchange": INT4, "optimiser": {"sharded": True}}, 3),
     ],
     ids=[
         *("dense", "clipped", "sharded", "both", "own", "goodput", "metric"),
