@@ -9,6 +9,7 @@ package loads neither torch nor MPI. docs/development/architecture.md has a map 
 from __future__ import annotations
 
 import importlib
+import os
 import sys
 from typing import TYPE_CHECKING, Any
 
@@ -82,3 +83,6 @@ importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_im
 # Records the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.core.env_vars")
 importlib.import_module("hpctrain.custom_loop.core.exit_code_tracking").patch_exit_to_record_code()
+# OpenMP pins a rank when torch is imported. Most processes skip this import.
+if any(name.startswith(("OMP_P", "GOMP_CPU", "KMP_")) for name in os.environ):
+    importlib.import_module("hpctrain.transport.openmp_binding").release_openmp_binding_of_rank()

@@ -38,7 +38,7 @@ BASELINE = "r += g"
 LOAD = """
 import importlib, sys, time, torch
 began = time.perf_counter()
-importlib.import_module(sys.argv[1])
+getattr(importlib.import_module(sys.argv[1]), sys.argv[2]).load()
 print(time.perf_counter() - began)
 """
 
@@ -91,10 +91,11 @@ def time_operations(rounds: int) -> dict[str, Any]:
     }
 
 
-def time_loading(module: str) -> dict[str, float]:
-    """Return the seconds that importing numba and a kernel module adds to a process with torch."""
+def time_loading(operation: numba_fallback.NumbaKernelSpec) -> dict[str, float]:
+    """Return the seconds that importing numba and a main kernel adds to a process with torch."""
     with tempfile.TemporaryDirectory() as caches:
-        command, environment = [sys.executable, "-c", LOAD, module], {CACHE_DIR_ENV: caches}
+        command = [sys.executable, "-c", LOAD, operation.module, operation.main_kernel]
+        environment = {CACHE_DIR_ENV: caches, "TMPDIR": caches}
         first, *later = (
             float(subprocess.check_output(command, env=os.environ | environment)) for _ in range(4)
         )
@@ -109,7 +110,7 @@ def main() -> None:
     torch.set_num_threads(1)
     results = time_operations(args.rounds)
     for kernel in (numba_fallback.INT4, numba_fallback.TOPK):
-        results[f"loading {kernel.name}"] = time_loading(kernel.module)
+        results[f"loading {kernel.name}"] = time_loading(kernel)
     for name, figures in results.items():
         print(name, figures)
     write_results(args.out or RECORD, results | {"machine": describe_machine()})

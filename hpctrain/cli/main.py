@@ -39,6 +39,7 @@ from hpctrain.transport.failure_detection.failure_reports import (
     report_failure,
 )
 from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.transport.openmp_binding import release_openmp_binding
 
 _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of `hpctrain` itself, which belong to no command."""
@@ -205,7 +206,10 @@ def run_command_line(arguments: list[str]) -> int:
         separator = arguments.index("--")
         user_argv = arguments[separator + 1 :]
         arguments = arguments[:separator]
-    if not is_global and arguments[0] in _MPI_COMMANDS and not launch.local_rank:
+    starts_mpi = not is_global and arguments[0] in _MPI_COMMANDS
+    if starts_mpi:
+        release_openmp_binding()
+    if starts_mpi and not launch.local_rank:
         # One rank per node watches for a hung startup, since mounts differ by node. Rank 0 warns
         # first, because its warning usually applies to all nodes.
         wait_s = WARN_AFTER_S if rank == 0 else 6 * WARN_AFTER_S

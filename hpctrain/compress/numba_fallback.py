@@ -1,7 +1,7 @@
 """Chooses between the numba kernels and their slower fallbacks, and reports a fallback.
 
 Both give bitwise identical results. numba is imported only when a kernel is chosen. Compiled
-kernels are cached outside the installation (`kernel_cache.py`), so the installation may be
+kernels are cached outside the installation (`kernel_store.py`), so the installation may be
 read-only.
 """
 
@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
-from hpctrain.errors import ConfigError, warn_user
+from hpctrain.errors import BackendError, ConfigError, warn_user
 
 if TYPE_CHECKING:
     from hpctrain.transport.communicator import Communicator
@@ -37,7 +37,11 @@ class NumbaKernelSpec:
 
     name: str
     module: str
-    """The module whose import compiles the kernel."""
+    """The module of the kernels."""
+    main_kernel: str
+    """A kernel that the operation always calls. It is loaded before training, so that a compiler
+    which does not work leads to the fallback. Any other kernel is loaded at its first call.
+    """
     min_elements: int
     """Minimum vector length for the kernel; below it, loading numba costs more than it saves."""
     cost: str
@@ -48,6 +52,7 @@ class NumbaKernelSpec:
 INT4 = NumbaKernelSpec(
     name="4-bit quantization",
     module="hpctrain.compress.int4.codec_numba",
+    main_kernel="encode_sum",
     min_elements=1 << 14,
     cost="takes over 20 times as long, which can double the time of a training step",
 )
@@ -55,11 +60,16 @@ INT4 = NumbaKernelSpec(
 TOPK = NumbaKernelSpec(
     name="top-k selection",
     module="hpctrain.compress.topk.select_numba",
+    main_kernel="_add_and_scan",
     min_elements=1 << 18,
-    cost="takes about twice as long, and four times as long by chunk",
+    cost="makes selection and the optimizer's update take up to five times as long",
 )
-TOPK_STEP = replace(TOPK, module="hpctrain.compress.topk.apply_numba")
-SPARSE_ROUNDS = replace(TOPK, module="hpctrain.compress.topk.sparse_rounds_numba")
+SPARSE_ROUNDS = replace(
+    TOPK,
+    module="hpctrain.compress.topk.sparse_rounds_numba",
+    main_kernel="add_entries",
+    cost="makes selection take twice as long, and four times as long by chunk",
+)
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
 """The warning for each operation that fell back on this rank, inside `warn_on_numba_fallback`."""
@@ -67,24 +77,27 @@ _reported: set[str] = set()
 """The operations about which this process has warned."""
 
 
-def numba_import_error(module: str = "numba") -> str:
-    """Import numba and `module`, and return why that failed, or "" if it worked. Local."""
+def numba_import_error(module: str = "numba", kernel: str = "") -> str:
+    """Import numba and `module`, and load its `kernel`. Return why that failed, or "". Local."""
     try:
         if importlib.import_module("numba").config.DISABLE_JIT:
             return "NUMBA_DISABLE_JIT turns off numba's compiler"  # kernels would be Python loops
-        importlib.import_module(module)
+        kernels = importlib.import_module(module)
+        if kernel:
+            getattr(kernels, kernel).load()
     except Exception as error:  # a broken NumPy, LLVM or compiler pass may raise any type
         if isinstance(error, ModuleNotFoundError) and error.name == "numba":
             return "numba is not installed here"
-        first_line = str(error).strip().partition("\n")[0]
-        return f"numba cannot be loaded ({type(error).__name__}: {first_line})"
+        cause = error.__cause__ if isinstance(error, BackendError) else error
+        first_line = str(cause).strip().partition("\n")[0]
+        return f"numba cannot be loaded ({type(cause).__name__}: {first_line})"
     return ""
 
 
 def choose_numba_or_numpy(
     operation: NumbaKernelSpec, n: int, kernel: Kernel = "auto"
 ) -> ChosenKernel:
-    """Choose between the numba kernel and its NumPy fallback, and compile the kernel. Local.
+    """Choose between the numba kernel and its NumPy fallback, and load its main kernel. Local.
 
     The choice is for vectors of at most `n` elements; short ones are not worth compiling for.
 
@@ -93,7 +106,7 @@ def choose_numba_or_numpy(
     """
     if kernel == "numpy" or (kernel == "auto" and n < operation.min_elements):
         return "numpy"
-    problem = numba_import_error(operation.module)
+    problem = numba_import_error(operation.module, operation.main_kernel)
     if not problem:
         return "numba"
     if kernel == "numba":
@@ -107,6 +120,12 @@ def choose_numba_or_numpy(
         f"{problem}. The fallback gives the same results but {operation.cost}. {REMEDY}."
     )
     return "numpy"
+
+
+def check_kernels() -> None:
+    """Load the main kernel of each operation, or raise ConfigError. Images test numba with it."""
+    for operation in (INT4, TOPK, SPARSE_ROUNDS):
+        choose_numba_or_numpy(operation, operation.min_elements, "numba")
 
 
 @contextlib.contextmanager

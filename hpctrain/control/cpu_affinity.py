@@ -10,11 +10,24 @@ from pathlib import Path
 
 import torch
 
+from hpctrain.runs.node_hours import ALLOCATION_ENV
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.launcher_env import WHOLE_NODES_ENV, detect_launcher_from_env
+from hpctrain.transport.openmp_binding import (
+    OpenMpBinding,
+    describe_removed_binding,
+    is_confined_by_list,
+)
 
 _MAX_LOADER_WORKERS = 16
 _THREAD_SIBLINGS = Path("/sys/devices/system/cpu/cpu0/topology/thread_siblings")
+_UNBOUND_COMMANDS = {
+    "Open MPI's mpirun": "mpirun --bind-to none",
+    "MPICH's mpiexec": "mpiexec -bind-to none (with Intel MPI, I_MPI_PIN=0)",
+    "PALS mpiexec (Cray)": "mpiexec --cpu-bind none",
+}
+"""How to start unbound ranks, for each launcher that may bind them without being asked."""
+_UNBINDS = re.compile(r"bind(-to)?[\0=]none")
 
 
 @dataclass(frozen=True)
@@ -29,6 +42,8 @@ class CpuAffinity:
     """The cores that the ranks of the node could use without the binding."""
     node_ranks: int = 1
     """The number of ranks on this node."""
+    shares_cores: bool = False
+    """True if several ranks of the node may use the same core."""
 
     @property
     def n_dataloader_workers(self) -> int:
@@ -47,13 +62,26 @@ class CpuAffinity:
 
     @property
     def binding_warning(self) -> str:
-        """A warning if the MPI launcher's CPU binding leaves cores of the node idle, else ""."""
-        if self.bound_cores >= self.available_cores:
+        """A warning if a binding leaves cores of the node idle, else ""."""
+        settings = describe_removed_binding()
+        pins_others = OpenMpBinding.pins_new_threads and torch.get_num_threads() > 1
+        if OpenMpBinding.pins_main_thread or (pins_others and self.shares_cores):
+            return (
+                f"{settings} makes OpenMP pin the threads of a node's ranks to the same cores, "
+                "because torch was imported first: unset that, or import hpctrain before torch"
+            )
+        if is_confined_by_list() and self.bound_cores < self.node_ranks:
+            return (
+                f"{settings} confines a node's {self.node_ranks} ranks to {self.bound_cores} "
+                "core(s): list more cores, or unset that"
+            )
+        if self.bound_cores >= self.available_cores or is_confined_by_list():
             return ""
-        return (
-            f"the launcher binds a node's ranks to {self.bound_cores} of {self.available_cores} "
-            "cores: mpirun --bind-to none gives them all"
-        )
+        cores = f"a node's ranks to {self.bound_cores} of {self.available_cores} cores"
+        if _launcher_leaves_ranks_unbound():
+            return f"a wrapper such as taskset, or the program itself, binds {cores}"
+        command = _UNBOUND_COMMANDS[detect_launcher_from_env().title]
+        return f"the launcher binds {cores}: {command} gives them all"
 
     def describe_idle_allocation(self, threads: int) -> str:
         """Return a warning if a CPU run leaves most of its batch job's cores idle, else "". Local.
@@ -72,10 +100,15 @@ class CpuAffinity:
         if 2 * busy >= physical:
             return ""
         per_rank = max(allocated // self.node_ranks, 1)
+        if ALLOCATION_ENV in os.environ:  # `hpctrain submit` has written the job's script
+            remedy = f"submit it with --cpus-per-rank {per_rank}, and without"
+        elif detect_launcher_from_env().title == "srun":
+            remedy = f"start it with srun --cpus-per-task {per_rank}, and without"
+        else:
+            remedy = f"give each rank {per_rank} threads, and do not set"
         return (
             f"this run computes on {busy} of the {physical} cores that its job has on a node. To "
-            f"use them all, submit it with --cpus-per-rank {per_rank}, and without a lower "
-            "train.threads or OMP_NUM_THREADS"
+            f"use them all, {remedy} a lower train.threads or OMP_NUM_THREADS"
         )
 
 
@@ -91,6 +124,7 @@ def find_cpu_affinity(comm: Communicator) -> CpuAffinity:
         bound_cores=len(ranks_per_core),
         available_cores=max(len(ranks_per_core), _count_launcher_cores()),
         node_ranks=len(cores_by_rank),
+        shares_cores=max(ranks_per_core.values()) > 1,
     )
 
 
@@ -117,9 +151,17 @@ def _count_launcher_cores() -> int:
 
     Under SLURM the number is unknown: ranks are bound as requested, and the daemon is not bound.
     """
-    if detect_launcher_from_env().family in ("none", "slurm"):
+    if detect_launcher_from_env().title not in _UNBOUND_COMMANDS:
         return 0
     try:
         return len(os.sched_getaffinity(os.getppid()))
     except OSError:
         return 0
+
+
+def _launcher_leaves_ranks_unbound() -> bool:
+    """Return True if the parent's command line has an option such as --bind-to none. Local."""
+    try:
+        return bool(_UNBINDS.search(Path(f"/proc/{os.getppid()}/cmdline").read_text()))
+    except (OSError, UnicodeError):
+        return False

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Literal
@@ -12,6 +11,7 @@ import numpy as np
 import torch
 
 from hpctrain.config_base import Train
+from hpctrain.control.cpu_affinity import find_cpu_affinity
 from hpctrain.errors import BackendError, ConfigError, MissingGpuError, warn_user
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
@@ -225,13 +225,9 @@ def set_thread_count(configured: int | None, comm: Communicator) -> int:
     The default is OMP_NUM_THREADS, or else this rank's share of the cores that it may use. A
     launcher may have bound each rank to its own cores, or left all cores of the job to all ranks.
     """
-    local_cores = sorted(os.sched_getaffinity(0))
-    cores_of_all = comm.node().allgather_json(local_cores)
+    rank_cores = find_cpu_affinity(comm).rank_cores
     if configured is None and "OMP_NUM_THREADS" in os.environ:
         return torch.get_num_threads()
-    ranks_per_core = Counter(core for cores in cores_of_all for core in cores)
-    # The 1e-6 keeps a sum such as six times 1/6 from being rounded down.
-    own_cores = int(sum(1 / ranks_per_core[core] for core in local_cores) + 1e-6)
-    threads = configured or max(1, own_cores)
+    threads = configured or rank_cores
     torch.set_num_threads(threads)
     return threads

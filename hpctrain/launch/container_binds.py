@@ -47,6 +47,7 @@ def find_binds(
         The folders, which all exist, and a warning for each system folder that is left out.
     """
     names = [str(work_dir), environ.get("HPCTRAIN_DATA", ""), environ.get("TMPDIR", "")]
+    names.append(environ.get("HPCTRAIN_CACHES", ""))  # it is created if it does not exist yet
     names += existing_download_dirs(environ)
     names += _paths_in_arguments(arguments, work_dir)
     folders = set()

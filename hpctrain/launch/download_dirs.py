@@ -1,4 +1,4 @@
-"""Finds the folders of downloaded models and datasets, so that a job can read them too."""
+"""Finds the folders of downloads and compiled kernels, so that a job can use them too."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 
 DOWNLOAD_DIR_VARS = (
     "HPCTRAIN_DATA",
+    "HPCTRAIN_CACHES",
     "XDG_CACHE_HOME",
     "HF_HOME",
     "HF_HUB_CACHE",

@@ -20,7 +20,7 @@ from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quot
 from hpctrain.launch.launcher_args import env_vars_for_ranks, shell_join, uses_open_mpi_mpirun
 from hpctrain.launch.site_profile import Site
 from hpctrain.runs.node_hours import ALLOCATION_ENV
-from hpctrain.transport.compile_caches import CACHE_DIR_ENV
+from hpctrain.transport.compile_caches import JOB_CACHE_DIR_ENV
 
 _USE_ALL_NODES = "nodes=${#allocated[@]} min_nodes=${#allocated[@]}"
 _SET_NOUNSET = "[[ $BASH_VERSION = 4.[0-3].* ]] || set -u  # those take an empty array for unset"
@@ -236,7 +236,7 @@ def _render_env_defaults(job: BatchJob, site: Site, snippets: SchedulerBashSnipp
     """
     base = "/tmp" if job.container else "${TMPDIR:-/tmp}"
     lines = {
-        CACHE_DIR_ENV: f'export {CACHE_DIR_ENV}="{base}"  # keep compiler caches out of $HOME',
+        JOB_CACHE_DIR_ENV: f'export {JOB_CACHE_DIR_ENV}="{base}"  # for the caches of each node',
         "OMP_NUM_THREADS": f"export OMP_NUM_THREADS={snippets.threads}",
         "PYTHONUNBUFFERED": "export PYTHONUNBUFFERED=1",
     }

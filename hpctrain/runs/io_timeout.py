@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from hpctrain.errors import WriteTimeoutError
+from hpctrain.transport.failure_detection.compilation import last_compiled_at_s
 
 log = logging.getLogger(__name__)
 
@@ -47,15 +49,26 @@ def warn_if_slow(activity: str) -> Iterator[None]:
     ranks only log it, so the log of a hanging node shows where it hangs. If the watchdog aborts a
     hang before the first step, it uses the same phrase.
     """
-    timer = threading.Timer(WARN_AFTER_S, log.warning, ("still %s", activity))
-    timer.daemon = True
-    timer.start()
+    has_ended = threading.Event()
+    threading.Thread(target=_warn_unless_ended, args=(activity, has_ended), daemon=True).start()
     _activities.append(activity)
     try:
         yield
     finally:
         _activities.remove(activity)
-        timer.cancel()
+        has_ended.set()
+
+
+def _warn_unless_ended(activity: str, has_ended: threading.Event) -> None:
+    """Warn once about a slow activity, but not while kernels are compiled, which says so itself."""
+    began_s = time.monotonic()
+    while not has_ended.wait(WARN_AFTER_S):
+        compiled_at_s = last_compiled_at_s()
+        if time.monotonic() - compiled_at_s >= WARN_AFTER_S:
+            # If this rank has loaded a kernel, another node may have had to compile it.
+            other_cause = ", or waiting for a node that compiles" if compiled_at_s > began_s else ""
+            log.warning("still %s", activity + other_cause)
+            return
 
 
 def current_slow_operation() -> str:

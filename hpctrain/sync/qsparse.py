@@ -33,7 +33,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.numba_fallback import SPARSE_ROUNDS, choose_numba_or_numpy
+from hpctrain.compress.numba_fallback import SPARSE_ROUNDS, ChosenKernel, choose_numba_or_numpy
 from hpctrain.compress.topk.by_chunk import (
     add_change,
     add_change_and_select_by_chunk,
@@ -94,10 +94,12 @@ class QsparseLocalSgdRule(ShardedRule):
         self._config = config
         self._center_K = self.params.read().clone()
         self._residual_K = self.params.new_zeros()
+        self._kernel: ChosenKernel = "numpy"
         self._topk: TopkSelector | None = None
         if self._center_K.is_cpu and self.members.size > 1:
-            kernel = choose_numba_or_numpy(SPARSE_ROUNDS, self.params.size)
-            self._topk = TopkSelector(max(self.params.size, 1), kernel=kernel)
+            self._kernel = choose_numba_or_numpy(SPARSE_ROUNDS, self.params.size)
+            if config.chunk is None:
+                self._topk = TopkSelector(max(self.params.size, 1), kernel=self._kernel)
 
     def run_sharded_round(self, at: TrainingStepInfo) -> None:
         """Synchronize the replicas by all-gathering the top-k of their parameter changes.
@@ -114,8 +116,7 @@ class QsparseLocalSgdRule(ShardedRule):
         # Only the messages' headers travel here, so all replicas learn of an inf or NaN before
         # any of them changes its center.
         message, residual_sq = self._compress_change()
-        numba = self._topk is not None and self._topk.kernel == "numba"
-        messages = SparseRound(members, message, residual_sq, numba=numba)
+        messages = SparseRound(members, message, residual_sq, numba=self._kernel == "numba")
         sent_sq_M, residual_sq_M = members.sum_over_shards(messages.squares_2M)
         if not np.isfinite(residual_sq_M).all():
             raise NonFinite("the parameters of a replica are inf or NaN")
@@ -190,19 +191,19 @@ class QsparseLocalSgdRule(ShardedRule):
 
     def _select_on_cpu(self, params_K: Tensor) -> tuple[Tensor, Tensor, float]:
         """Update the residual; return its top-k indices and values, and the rest's squared norm."""
-        assert self._topk is not None
         config = self._config
         residual_K = self._residual_K.numpy()
         # The terms of m_i <- residual_decay * m_i + (center - x_i).
         terms = (residual_K, config.residual_decay, self._center_K.numpy(), params_K.numpy())
         if config.chunk is None:  # Basu et al.
+            assert self._topk is not None
             add_change(*terms)
             k = math.ceil(config.density * len(residual_K))
             selected = self._topk.select_topk(residual_K, k)
             unselected_sq = unselected_norm_sq(residual_K, selected)
         else:  # SparseLoCo
             selected, unselected_sq = add_change_and_select_by_chunk(
-                *terms, config.chunk, config.density, self._topk.kernel
+                *terms, config.chunk, config.density, self._kernel
             )
         indices_E = torch.from_numpy(selected.indices_K.astype(np.int64))
         values_E = torch.from_numpy(selected.values_K)

@@ -29,6 +29,7 @@ from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import format_batch_split
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.openmp_binding import describe_removed_binding
 from hpctrain.units import format_bytes, format_node_hours
 
 _MAX_CLASS_NAMES = 10
@@ -193,6 +194,8 @@ def _describe_placement(ctx: TrainingContext, cores: CpuAffinity) -> str:
         placement += f", {threads} thread{'s' if threads > 1 else ''} per rank"
     if cores.binding_warning:
         placement += f"; {cores.binding_warning}"
+    elif settings := describe_removed_binding():
+        placement += f"; single threads are not pinned, despite {settings}"
     return placement
 
 

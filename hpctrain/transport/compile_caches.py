@@ -1,22 +1,36 @@
-"""Redirect the compile caches of torch and other libraries to a private directory.
+"""Chooses private folders for the compile caches of hpctrain, torch and other libraries.
 
 By default torch loads compiled code from a directory in /tmp that any user could create first.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import tempfile
-from collections.abc import Mapping, MutableMapping
+import threading
+from collections.abc import Callable, Mapping, MutableMapping
+from concurrent import futures
+from contextlib import suppress
 from pathlib import Path
+from typing import TypeVar
 
+from hpctrain.errors import warn_user
+from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.private_tmpdir import make_private_dir
 
+_Result = TypeVar("_Result")
+
 CACHE_DIR_ENV = "HPCTRAIN_CACHES"
-"""Environment variable that names a node-local directory for the caches that default to $HOME too.
+"""Environment variable by which the user chooses the folder of all compile caches."""
+JOB_CACHE_DIR_ENV = "HPCTRAIN_JOB_CACHES"
+"""Environment variable that names a node-local folder, which need not outlast the job.
+
 Job scripts set it, because $HOME is often small, slow, or without file locks.
 """
+FOLDER_TIMEOUT_S = 10.0
+"""The longest wait for a cache's file system. Compiling again would not take longer."""
 _TMP_CACHES = {"TORCHINDUCTOR_CACHE_DIR": "inductor"}
 _HOME_CACHES = {
     "MIOPEN_CUSTOM_CACHE_DIR": "miopen",
@@ -31,6 +45,13 @@ them, because Hugging Face, torch.hub and others keep downloaded models and data
 """
 
 
+class ThisNode:
+    """What `mpi.start` has found out about the node of this process."""
+
+    is_first = True
+    """True on the node of rank 0, which alone reports its compiling on the console."""
+
+
 def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -> None:
     """Move the compile caches of torch and others to a directory private to this user.
 
@@ -38,8 +59,8 @@ def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -
 
     Variables that are already set are kept. Call it before anything is compiled.
     """
-    configured = environ.get(CACHE_DIR_ENV, "")
-    caches = _TMP_CACHES | (_HOME_CACHES if configured else {})
+    is_configured = environ.get(CACHE_DIR_ENV) or environ.get(JOB_CACHE_DIR_ENV)
+    caches = _TMP_CACHES | (_HOME_CACHES if is_configured else {})
     missing = {name: subdir for name, subdir in caches.items() if name not in environ}
     if not missing:
         return
@@ -51,23 +72,87 @@ def use_private_compile_caches(environ: MutableMapping[str, str] = os.environ) -
 
 
 def private_cache_dir(environ: Mapping[str, str]) -> Path:
-    """Create or reuse this user's directory for compiled code on this node, and return it.
+    """Create or reuse this user's directory for the compiled code of libraries, and return it.
+
+    Rank 0 warns if it cannot use the folder that HPCTRAIN_CACHES names.
 
     Raises:
         OSError: The disk is full, or has no private directories.
     """
-    parent = Path(environ.get(CACHE_DIR_ENV) or tempfile.gettempdir())
-    parent = parent if _is_safe_parent_dir(parent) else Path("/tmp")
+    if chosen := environ.get(CACHE_DIR_ENV):
+        try:
+            return call_with_timeout(lambda: _make_chosen_dir(chosen))
+        except OSError as error:
+            if detect_launcher_from_env(environ).rank == 0:
+                warn_user(
+                    f"{CACHE_DIR_ENV}={chosen} is not used: {error.strerror}. Name a folder that "
+                    "only you can write to, or unset the variable"
+                )
+    return node_cache_dir(environ)
+
+
+def node_cache_dir(environ: Mapping[str, str]) -> Path:
+    """Create or reuse this user's directory in the temporary folder, and return it.
+
+    Raises:
+        OSError: The disk is full, or has no private directories.
+    """
+    parent = Path(environ.get(JOB_CACHE_DIR_ENV) or tempfile.gettempdir())
+    # A job's TMPDIR may exist on its first node only.
+    parent = parent if parent.is_dir() and _is_safe_parent_dir(parent) else Path("/tmp")
+    return make_private_dir(parent, f"hpctrain-caches-{os.geteuid()}")
+
+
+def lasting_cache_dir(environ: Mapping[str, str]) -> Path:
+    """Return the directory for what later jobs reuse: in HPCTRAIN_CACHES, or in the home folder.
+
+    Raises:
+        OSError: There is no such folder, or the chosen one cannot be used.
+    """
+    if chosen := environ.get(CACHE_DIR_ENV):
+        return _make_chosen_dir(chosen)
+    if cache_home := environ.get("XDG_CACHE_HOME"):
+        return Path(cache_home, "hpctrain")
+    home = os.path.expanduser("~")
+    if not os.path.isdir(home):
+        raise FileNotFoundError(errno.ENOENT, "the home folder does not exist", home)
+    return Path(home, ".cache", "hpctrain")
+
+
+def call_with_timeout(access: Callable[[], _Result]) -> _Result:
+    """Return the result of a function that accesses a file system, which may hang.
+
+    Raises:
+        TimeoutError: It has not returned in time. Its thread is left behind.
+    """
+    result: futures.Future[_Result] = futures.Future()
+
+    def run() -> None:
+        try:
+            result.set_result(access())
+        except Exception as error:
+            result.set_exception(error)
+
+    threading.Thread(target=run, name="cache-access", daemon=True).start()
+    if not futures.wait([result], FOLDER_TIMEOUT_S).done:
+        reason = f"its file system has not answered for {FOLDER_TIMEOUT_S:g} s"
+        raise TimeoutError(errno.ETIMEDOUT, reason)
+    return result.result()
+
+
+def _make_chosen_dir(chosen: str) -> Path:
+    """Create the folder that the user has named, and return the private directory in it."""
+    parent = Path(os.path.expanduser(chosen)).absolute()
+    with suppress(FileExistsError):
+        parent.mkdir(mode=0o700, parents=True)
+    if not _is_safe_parent_dir(parent):
+        reason = "other users can replace the files in it"
+        raise PermissionError(errno.EPERM, reason, str(parent))
     return make_private_dir(parent, f"hpctrain-caches-{os.geteuid()}")
 
 
 def _is_safe_parent_dir(path: Path) -> bool:
-    """Return whether a directory exists and other users cannot rename this user's files in it.
-
-    A configured directory may exist on one node and be missing on another.
-    """
-    if not path.is_dir():
-        return False
+    """Return whether other users cannot rename this user's files in a directory."""
     info = path.stat()
     shared = info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     is_sticky = bool(info.st_mode & stat.S_ISVTX)  # only a file's owner may then rename it

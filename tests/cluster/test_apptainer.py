@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import json
 import shutil
+import sys
+from pathlib import Path
 
 import pytest
+from pbs_fake import Pbs
 
+from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
 from tests.cluster.images.build import Image, image
+from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, reach, status
 from tests.cluster.slurm import Slurm
 from tests.support.recorded import lines, losses
@@ -57,6 +62,46 @@ def test_a_submitted_container_job_completes_on_two_nodes(
     assert table["JobState"] == "COMPLETED", log
     assert "4 ranks on 2 nodes (2+2)" in log
     assert len(losses(site.folder / "runs/boxed")) == 46
+
+
+@pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
+def test_a_second_container_job_compiles_nothing(
+    scheduler: str, cluster: Cluster, slurm: Slurm, site: Site, built: Image
+) -> None:
+    """The nodes lose their temporary files between the jobs, and the PBS server is the fake one."""
+    (site.folder / "job.toml").write_text(slurm.call("hpctrain", "config"))
+    (cache_home := site.folder / "cache").mkdir()
+    options = ["--nodes=2", "--ranks-per-node=2", "--time=10m", f"--container={built.path}"]
+    options += [f"--env=XDG_CACHE_HOME={cache_home}", "--set=train.epochs=1"]
+    options += ['--set=exchange={kind="topk", kernel="numba", dense_below=0}']
+    pbs = Pbs.create(
+        site.folder / "pbs",
+        nodes=dict.fromkeys(cluster.plan.names, 4),
+        path=f"{Path(sys.executable).parent}:/usr/bin:/bin",
+        agent=str(cluster.plan.path("agent")),
+        variables=launchers.environment(cluster.plan),
+    )
+
+    def train(name: str) -> str:
+        for node in cluster.plan.names:
+            cluster.on(node, ["sh", "-c", "rm -rf /tmp/hpctrain-caches-*"])
+        if scheduler == "slurm":
+            job = site.submit("job.toml", *options, f"--name={name}", NEVER_PREEMPTED)
+            slurm.wait(job)
+            return site.log(f"runs/{name}", job)
+        submit = ["hpctrain", "submit", "job.toml", "--scheduler=pbs", *options, f"--name={name}"]
+        cluster.on("head", submit, extra=pbs.environment(), cwd=site.folder)
+        drain = [sys.executable, "-c", DRAIN, str(pbs.root)]
+        cluster.on("head", drain, extra={"PYTHONPATH": str(ROOT / "tests")}, timeout_s=600)
+        return "".join(path.read_text() for path in site.folder.glob(f"runs/{name}.job/*.OU"))
+
+    first = train("first")
+    assert first.count("compiling the kernel add_and_scan") == 1, first
+    stored = {path: path.stat().st_mtime_ns for path in cache_home.rglob("*")}
+    second = train("second")
+    assert "compiling" not in second
+    assert stored == {path: path.stat().st_mtime_ns for path in cache_home.rglob("*")}
+    assert losses(site.folder / "runs/second") == losses(site.folder / "runs/first") != []
 
 
 def test_run_with_all_methods_resumes_on_half_the_ranks(

@@ -48,11 +48,16 @@ VARIABLES: dict[str, dict[str, str]] = {
         "`always`, `never`, or by default `auto`, which means over TCP and unless a rank's piece "
         "would be tiny. With libraries other than Open MPI, the ring needs `always` on a single "
         "node and for Horovod, and a resumed run keeps its value unless you set one.",
-        "HPCTRAIN_CACHES": "A node-local folder in which hpctrain creates its private cache "
-        "directory, `hpctrain-caches-UID`, for compiled kernels. The default is the system's "
-        "temporary folder. If this variable is set, the compiler caches that libraries keep in "
-        "your home directory also move into the private cache directory. Generated job scripts set "
-        "this variable to `$TMPDIR`, or to `/tmp` if `$TMPDIR` is not set.",
+        "HPCTRAIN_CACHES": "The folder in which hpctrain creates a private directory for "
+        "[compiled kernels](../guides/slurm-and-pbs.md#compiled-kernels), in place of "
+        "`~/.cache/hpctrain`. The compiler caches of other libraries also move there.",
+        "HPCTRAIN_JOB_CACHES": "A node-local folder for the compiler caches of one job. The "
+        "default is the system's temporary folder. Generated job scripts and the images set it.",
+        "OMP_PLACES OMP_PROC_BIND GOMP_CPU_AFFINITY KMP_AFFINITY KMP_HW_SUBSET "
+        "KMP_PLACE_THREADS": "OpenMP's [binding variables]"
+        "(../guides/slurm-and-pbs.md#cores-and-threads). A rank removes them, and stays on the "
+        "cores that they list, if any.",
+        "HPCTRAIN_REMOVED_BINDING": "Set by hpctrain to the binding variables that it has removed.",
     },
     "Standard variables that hpctrain reads": {
         "OMP_NUM_THREADS": "The number of PyTorch threads per rank, unless `train.threads` is set. "
@@ -87,11 +92,11 @@ VARIABLES: dict[str, dict[str, str]] = {
         "HPCTRAIN_START_FOLDER": "The working directory in which the script was started. A "
         "relative `out` argument of `hpctrain.track` is resolved against this directory.",
         "TORCHINDUCTOR_CACHE_DIR": "The cache of `torch.compile`. If this variable is not set, "
-        "hpctrain sets it to a folder in the private cache directory.",
+        "hpctrain sets it to a private folder in `HPCTRAIN_CACHES` or `HPCTRAIN_JOB_CACHES`.",
         "TORCH_EXTENSIONS_DIR PYTORCH_KERNEL_CACHE_PATH TRITON_CACHE_DIR MIOPEN_USER_DB_PATH "
         "MIOPEN_CUSTOM_CACHE_DIR MPLCONFIGDIR": "The caches of other "
-        "libraries. If `HPCTRAIN_CACHES` is set, hpctrain points each of these variables that is "
-        "not already set into the private cache directory.",
+        "libraries. If `HPCTRAIN_CACHES` or `HPCTRAIN_JOB_CACHES` is set, hpctrain points each of "
+        "these variables that is not already set to a private folder there.",
     },
     "Variables that `--ddp` sets in place of torchrun": {
         "RANK ROLE_RANK": "The global rank of the process, counted from 0.",

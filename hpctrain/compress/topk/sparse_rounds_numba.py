@@ -1,7 +1,6 @@
 """numba kernels that select and sum sparse parameter changes when replicas synchronize.
 
-`topk/by_chunk.py` and `sync/sparse_messages.py` call these kernels. They are kept out of
-`select_numba.py`, because importing a module compiles all of its kernels.
+`topk/by_chunk.py` and `sync/sparse_messages.py` call these kernels.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from typing import cast
 import numpy as np
 import torch
 
-from hpctrain.compress.numba_fallback import TOPK, TOPK_STEP, ChosenKernel, choose_numba_or_numpy
+from hpctrain.compress.numba_fallback import TOPK, ChosenKernel, choose_numba_or_numpy
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.exchange.topk.gradient_shards import GradientShard, GradientShards, ShardLayout
 from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective
@@ -50,7 +50,7 @@ class CpuShards(GradientShards):
 
         n = self._flat.n_params
         if self.senders.count > 1:
-            return choose_numba_or_numpy(TOPK_STEP, n, self._config.kernel)
+            return choose_numba_or_numpy(TOPK, n, self._config.kernel)
         # A single sender only accumulates, which gains less, and never insists on numba.
         if self._config.kernel == "numpy" or n < _MIN_ELEMENTS_TO_ACCUMULATE_WITH_NUMBA:
             return "numpy"

@@ -12,7 +12,8 @@ timeout does not show whose fault it is.
 
 Before its first step a rank reads, compiles and connects. That may take hours without a call of
 `mark_progress`, so there any reading or computing counts as progress (`io_progress_detection.py`).
-The same holds while it writes the last checkpoint and exports the model.
+The same holds while it writes the last checkpoint and exports the model. Compiling one of
+hpctrain's kernels counts as progress in any step.
 
 Under `submit --stall`, a heartbeat also says for how long its rank has shown no life
 (`signs_of_life.py`). Rank 0 ends the attempt once that exceeds the limit on every rank.
@@ -32,6 +33,7 @@ from weakref import WeakSet
 
 from hpctrain.errors import EXIT_PROCESS_LOST, UsageError
 from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.failure_detection.compilation import last_compiled_at_s
 from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
 from hpctrain.transport.failure_detection.failure_reports import report_stall
 from hpctrain.transport.failure_detection.heartbeat_routes import HeartbeatRoutes
@@ -145,6 +147,7 @@ class Watchdog:
         self._asynchronous = asynchronous
         self._main_thread = threading.get_ident()
         self._progress_at_s = time.monotonic()
+        self._compiled_at_s = last_compiled_at_s()
         self._step = -1 if startup_phase else 0  # -1 means before the first step
         self._phase = "start"
         self._bucket_index = -1
@@ -476,6 +479,9 @@ class Watchdog:
         counts_activity = step < 0 or phase in _FILE_PHASES
         # Waiting in MPI may spin on a CPU.
         if counts_activity and self._activity.did_io_or_cpu_work() and not waits:
+            self._progress_at_s = time.monotonic()
+        if (compiled_at_s := last_compiled_at_s()) > self._compiled_at_s:
+            self._compiled_at_s = compiled_at_s
             self._progress_at_s = time.monotonic()
         bucket = self._bucket()
         bucket = self._bucket_index if bucket < 0 else bucket

@@ -21,7 +21,7 @@ import mpi4py
 from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
-from hpctrain.transport.compile_caches import use_private_compile_caches
+from hpctrain.transport.compile_caches import ThisNode, use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.exit_timeout import read_exit_timeout_s
 from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
@@ -39,6 +39,7 @@ from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
 from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.open_files import raise_open_file_limit
+from hpctrain.transport.openmp_binding import release_openmp_binding
 from hpctrain.transport.topology import Topology
 
 __all__ = [
@@ -86,6 +87,7 @@ def start() -> MpiCommunicator:
     """
     if _MpiState.world is not None:
         return _MpiState.world
+    release_openmp_binding()  # before MPI and Horovod start their threads
     use_private_compile_caches()
     raise_open_file_limit()
     # Validate the timeout variables now, before any other rank can be waiting for this one.
@@ -103,6 +105,7 @@ def start() -> MpiCommunicator:
     world = _make_world_communicator(comm)
     _MpiState.world = world
     _MpiState.comm = comm
+    ThisNode.is_first = world.topology.node_of[world.rank] == world.topology.node_of[0]
     if world.algorithm != _UNKNOWN_ALLREDUCE:  # `_warn_if_ring_is_lost` covers the unknown case
         _warn_unless_ring(world.algorithm, "the all-reduce")
 

@@ -58,7 +58,7 @@ unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass
 nodes=${#allocated[@]} min_nodes=${#allocated[@]}
 active=("${allocated[@]:0:nodes}")  # the nodes that train
 export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $(($(date +%s) - SECONDS))"  # to count node-hours
-export HPCTRAIN_CACHES="/tmp"  # keep compiler caches out of $HOME
+export HPCTRAIN_JOB_CACHES="/tmp"  # for the caches of each node
 export OMP_NUM_THREADS="$cpus_per_rank"
 export PYTHONUNBUFFERED=1
 export PYTHONNOUSERSITE=1  # ignore the host's ~/.local

@@ -54,7 +54,7 @@ unset HPCTRAIN_ATTEMPT HPCTRAIN_CODE  # a job that submits another must not pass
 nodes=${#allocated[@]} min_nodes=${#allocated[@]}
 active=("${allocated[@]:0:nodes}")  # the nodes that train
 export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $(($(date +%s) - SECONDS))"  # to count node-hours
-export HPCTRAIN_CACHES="${TMPDIR:-/tmp}"  # keep compiler caches out of $HOME
+export HPCTRAIN_JOB_CACHES="${TMPDIR:-/tmp}"  # for the caches of each node
 export OMP_NUM_THREADS="$SLURM_CPUS_PER_TASK"
 export PYTHONUNBUFFERED=1
 

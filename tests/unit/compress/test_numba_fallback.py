@@ -14,6 +14,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.compress.int4.codec import make_int4_codec
+from hpctrain.compress.kernel_cache import kernel
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
 from hpctrain.sync import Average, Qsparse
@@ -37,7 +38,8 @@ RUN = {
     "record": {"progress": "none"},
 }
 INT4 = "4-bit quantization runs without its fast kernel", "over 20 times as long"
-TOPK = "top-k selection runs without its fast kernel", "twice as long"
+TOPK = "top-k selection runs without its fast kernel", "up to five times as long"
+ROUNDS = "top-k selection runs without its fast kernel", "twice as long"
 LOCAL = {"exchange": {"kind": "none"}}
 
 
@@ -91,7 +93,7 @@ def test_small_models_are_quantized_by_the_kernel_too():
         ({"exchange": {"wire_dtype": "int4"}}, INT4),
         ({"exchange": {"kind": "topk"}}, TOPK),
         (LOCAL | {"sync": [{"kind": "average", "every": 1, "wire_dtype": "int4"}]}, INT4),
-        (LOCAL | {"sync": [{"kind": "qsparse", "every": 1}]}, TOPK),
+        (LOCAL | {"sync": [{"kind": "qsparse", "every": 1}]}, ROUNDS),
     ],
     ids=["int4", "topk", "average", "qsparse"],
 )
@@ -130,6 +132,16 @@ def test_a_disabled_compiler_is_reported(capsys, monkeypatch):
     assert_one_warning(capsys, INT4, "because NUMBA_DISABLE_JIT")
 
 
+def test_a_compiler_that_fails_leads_to_the_fallback(capsys, monkeypatch):
+    @kernel(numba.void())
+    def cannot_be_typed():
+        return unknown_name  # noqa: F821
+
+    monkeypatch.setattr("hpctrain.compress.int4.codec_numba.encode_sum", cannot_be_typed)
+    attached(Dense(wire_dtype="int4"))
+    assert_one_warning(capsys, INT4, "because numba cannot be loaded (TypingError")
+
+
 def test_an_import_that_fails_on_another_node_is_reported(capsys, monkeypatch):
     local, import_module = threading.local(), importlib.import_module
 
@@ -151,7 +163,7 @@ def test_an_import_that_fails_on_another_node_is_reported(capsys, monkeypatch):
 
 @pytest.mark.parametrize(
     ("rule", "expected"),
-    [(Average(every=1, wire_dtype="int4"), INT4), (Qsparse(every=1), TOPK)],
+    [(Average(every=1, wire_dtype="int4"), INT4), (Qsparse(every=1), ROUNDS)],
     ids=["average", "qsparse"],
 )
 def test_reconcile_reports_the_fallback(rule, expected, capsys, monkeypatch):

@@ -18,27 +18,43 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 
 ALL = set(range(8))
+OPEN_MPI = "Open MPI's mpirun"
+
+
+def launch_with(monkeypatch, title, *, unbound=False):
+    launcher = SimpleNamespace(title=title)
+    monkeypatch.setattr(cpu_affinity, "detect_launcher_from_env", lambda: launcher)
+    monkeypatch.setattr(cpu_affinity, "_launcher_leaves_ranks_unbound", lambda: unbound)
 
 
 @pytest.mark.parametrize(
-    ("family", "cores", "share", "warning"),
+    ("launcher", "cores", "share", "warning"),
     [
-        ("openmpi", {0}, 1, "binds a node's ranks to 1 of 8 cores: mpirun --bind-to none"),
-        ("openmpi", ALL, 4, ""),
-        ("slurm", {0, 1}, 1, ""),  # as many as were asked for
-        ("none", {0}, 1, ""),
+        (OPEN_MPI, {0}, 1, "binds a node's ranks to 1 of 8 cores: mpirun --bind-to none"),
+        (OPEN_MPI, ALL, 4, ""),
+        ("MPICH's mpiexec", {0}, 1, "mpiexec -bind-to none"),
+        ("PALS mpiexec (Cray)", {0}, 1, "mpiexec --cpu-bind none"),
+        ("srun", {0, 1}, 1, ""),  # as many as were asked for
+        ("no launcher", {0}, 1, ""),
     ],
 )
-def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
+def test_idle_cores_are_reported(launcher, cores, share, warning, monkeypatch):
     """Two ranks share the cores to which they are bound."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: cores if pid == 0 else ALL)
-    monkeypatch.setattr(
-        cpu_affinity, "detect_launcher_from_env", lambda: SimpleNamespace(family=family)
-    )
+    launch_with(monkeypatch, launcher)
     for affinity in run_threads(2, find_cpu_affinity):
         assert affinity.rank_cores == share
         assert warning in affinity.idle_cores_warning
         assert bool(affinity.idle_cores_warning) == bool(warning)
+
+
+def test_the_advice_never_repeats_the_command_that_was_used(monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
+    launch_with(monkeypatch, OPEN_MPI, unbound=True)
+    affinity, _ = run_threads(2, find_cpu_affinity)
+    assert affinity.binding_warning.startswith("a wrapper such as taskset")
+    monkeypatch.setenv("HPCTRAIN_REMOVED_BINDING", "OMP_PLACES={0}")
+    assert affinity.binding_warning.startswith("OMP_PLACES={0} confines a node's 2 ranks to 1 core")
 
 
 @pytest.mark.parametrize(
@@ -48,7 +64,8 @@ def test_idle_cores_are_reported(family, cores, share, warning, monkeypatch):
         ({"SLURM_JOB_CPUS_PER_NODE": "64"}, 16, 4, "4 of the 32 cores"),
         ({"SLURM_JOB_CPUS_PER_NODE": "64"}, 8, 64, ""),
         ({"SLURM_JOB_CPUS_PER_NODE": "2(x256)"}, 1, 64, ""),
-        ({"PBS_JOBID": "1", "NCPUS": "16"}, 1, 64, "--cpus-per-rank 8"),
+        ({"PBS_JOBID": "1", "NCPUS": "16"}, 1, 64, "give each rank 8 threads"),
+        ({"PBS_JOBID": "1", "NCPUS": "16", "HPCTRAIN_ALLOCATION": ""}, 1, 64, "--cpus-per-rank 8"),
         ({"PBS_JOBID": "1", "NCPUS": "2", "HPCTRAIN_WHOLE_NODES": "1"}, 1, 64, "2 of the 32"),
         ({}, 1, 64, ""),
     ],
@@ -78,7 +95,7 @@ def test_a_script_on_cpus_is_warned_unless_it_was_given_the_cores(
     monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
     monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
-    assert ("--cpus-per-rank 64" in CpuAffinity(64, 64, 64).idle_cores_warning) == warns
+    assert ("each rank 64 threads" in CpuAffinity(64, 64, 64).idle_cores_warning) == warns
 
 
 @pytest.mark.slow
@@ -87,7 +104,7 @@ def test_a_configured_run_warns_once_of_its_idle_allocation(monkeypatch, tmp_pat
     loaded = load_config(None, ["train.steps=1", "train.threads=1", "train.device=cpu"])
     options = TrainCommandOptions(out=tmp_path / "run")
     run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
-    assert "".join(capfd.readouterr()).count("--cpus-per-rank 32") == 1
+    assert "".join(capfd.readouterr()).count("each rank 32 threads") == 1
 
 
 def create_handle(model, optimizer, comm):
@@ -109,9 +126,7 @@ def test_a_custom_loop_warns_once_of_idle_cores(name, monkeypatch, capsys):
         ENTRY_POINTS[name](model, torch.optim.SGD(model.parameters(), lr=0.1), comm=comm).join()
 
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
-    monkeypatch.setattr(
-        cpu_affinity, "detect_launcher_from_env", lambda: SimpleNamespace(family="openmpi")
-    )
+    launch_with(monkeypatch, OPEN_MPI)
     run_threads(2, rank_program)
     assert "".join(capsys.readouterr()).count("mpirun --bind-to none") == 1
 

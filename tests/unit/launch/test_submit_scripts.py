@@ -73,7 +73,7 @@ def test_a_complete_run_ends_the_chain(fakes, tmp_path):
     ]  # fmt: skip
     actual = fakes.environment()
     assert actual["OMP_NUM_THREADS"] == "3"
-    assert actual["HPCTRAIN_CACHES"] == str(fakes.folder)
+    assert actual["HPCTRAIN_JOB_CACHES"] == str(fakes.folder)
     assert actual["SLURM_CPUS_PER_TASK"] == "3"
     assert actual["SLURM_EXPORT_ENV"] == "ALL", "srun inherits --export=NONE of sbatch by it"
     assert "SRUN_CPUS_PER_TASK" not in actual

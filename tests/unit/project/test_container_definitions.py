@@ -165,13 +165,8 @@ def test_versions_are_pinned(file):
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)
-def test_the_image_tests_that_all_numba_kernels_compile(file):
-    kernels = [
-        f"{path.parent.name}.{path.stem}" for path in ROOT.glob("hpctrain/compress/*/*_numba.py")
-    ]
-    test = stages(file.read_text())[-1].sections["test"]
-    assert kernels
-    assert all(f"hpctrain.compress.{name}" in test for name in kernels)
+def test_the_image_tests_that_numba_compiles(file):
+    assert "check_kernels()" in stages(file.read_text())[-1].sections["test"]
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda path: path.name)

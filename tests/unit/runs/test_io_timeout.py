@@ -19,6 +19,7 @@ from hpctrain.runs.checkpoint.background_tasks import CheckpointTaskRunner
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.trainer.trainer_builder import load_data
 from hpctrain.transport.failure_detection import node_heartbeat
+from hpctrain.transport.failure_detection.compilation import count_as_compiling
 from hpctrain.transport.failure_detection.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.threads import run_threads
 
@@ -153,3 +154,19 @@ def test_unrelated_clients_on_the_port_do_not_block_node_heartbeats(monkeypatch)
     assert [(watch.note, len(watch._peers)) for watch in watches] == [("", 1), ("", 1)]
     for connection in [*watches, *strangers]:
         connection.close()
+
+
+def test_a_compilation_is_not_called_connecting(monkeypatch, caplog):
+    class EndsAtThirdWait:
+        waits = 0
+
+        def wait(self, _timeout_s):
+            self.waits += 1
+            return self.waits == 3
+
+    with count_as_compiling():
+        io_timeout._warn_unless_ended("connecting", EndsAtThirdWait())
+    assert not caplog.messages
+    monkeypatch.setattr(io_timeout, "WARN_AFTER_S", 0.0)
+    io_timeout._warn_unless_ended("connecting", EndsAtThirdWait())
+    assert caplog.messages == ["still connecting"]

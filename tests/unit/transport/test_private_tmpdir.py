@@ -92,7 +92,7 @@ def test_compile_caches_are_private_and_move_to_the_configured_folder(shared, mo
     assert job["MIOPEN_USER_DB_PATH"] == job["MIOPEN_CUSTOM_CACHE_DIR"] == f"{folder}/miopen"
 
 
-def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
+def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch, capsys):
     paths = []
 
     def note(place: Path, name: str) -> Path:
@@ -102,11 +102,23 @@ def test_a_parent_where_others_can_rename_is_not_used(shared, monkeypatch):
     monkeypatch.setattr(compile_caches, "make_private_dir", note)
     for mode in (0o1777, 0o777, 0o770):
         shared.chmod(mode)
-        compile_caches.use_private_compile_caches({compile_caches.CACHE_DIR_ENV: str(shared)})
+        compile_caches.use_private_compile_caches({compile_caches.JOB_CACHE_DIR_ENV: str(shared)})
     compile_caches.use_private_compile_caches(
-        {compile_caches.CACHE_DIR_ENV: str(shared / "on another node")}
+        {compile_caches.JOB_CACHE_DIR_ENV: str(shared / "on another node")}
     )
     assert paths == [shared, *[Path("/tmp")] * 3]
+    assert not capsys.readouterr().err
+
+    compile_caches.use_private_compile_caches({compile_caches.CACHE_DIR_ENV: str(shared)})
+    assert paths[-1] != shared
+    assert f"HPCTRAIN_CACHES={shared} is not used: other users" in capsys.readouterr().err
+
+
+def test_the_users_folder_is_created_and_wins_over_the_jobs(shared):
+    job = {"HPCTRAIN_CACHES": str(shared / "new/kept"), "HPCTRAIN_JOB_CACHES": str(shared)}
+    compile_caches.use_private_compile_caches(job)
+    assert Path(job["TRITON_CACHE_DIR"]).parent.parent == shared / "new/kept"
+    assert compile_caches.lasting_cache_dir(job).parent == shared / "new/kept"
 
 
 def test_a_file_system_without_permissions_is_refused(shared, monkeypatch):
