@@ -23,6 +23,7 @@ import llvmlite
 import numba
 import numpy as np
 from llvmlite import binding as llvm
+from numba.core.runtime import rtsys
 
 from hpctrain import __version__
 from hpctrain.compress.kernel_store import KernelStore, report_compilation
@@ -97,7 +98,8 @@ class CompiledKernel:
         dispatcher = numba.njit(**self._options)(self._function)
         with numba.core.compiler_lock.global_compiler_lock:
             context = dispatcher.targetctx
-            context.refresh()
+            # Finished code needs only numba's runtime. Its own cache would load the whole compiler.
+            rtsys.initialize(context)
             rebuild = numba.core.compiler.CompileResult._rebuild
             dispatcher.add_overload(rebuild(context, *pickle.loads(code)))
         dispatcher.disable_compile()
