@@ -184,11 +184,15 @@ class Evaluate(Table):
     """
     keep_best: str = ""
     """Save the model with the best validation metric as best.safetensors: the smallest "loss" or
-    "rmse", or the largest "accuracy" or value of `metrics`. A leading minus, as in "-mae", selects
-    the smallest value.
+    "rmse", or the largest "accuracy", value of `metrics` or entry of the model's
+    `per_sample_loss`. A leading minus, as in "-mae", selects the smallest value.
     """
     patience: int = Field(default=0, ge=0)
     """Early stopping: end the run after this many evaluations without improvement; 0 = never."""
+    target: float | None = Field(default=None, allow_inf_nan=False)
+    """End the run as complete once the metric of `keep_best` reaches this value. An accuracy is a
+    fraction, such as 0.9.
+    """
 
     @model_validator(mode="after")
     def _check_patience(self) -> Evaluate:
@@ -196,6 +200,10 @@ class Evaluate(Table):
             raise ValueError(
                 'patience needs keep_best, such as "loss", to name the metric to watch'
             )
+        if self.target is not None and not self.keep_best:
+            raise ValueError('target needs keep_best, such as "accuracy", to name its metric')
+        if self.keep_best == "accuracy" and not 0 <= (self.target or 0) <= 1:
+            raise ValueError(f"target = {self.target:g} is no accuracy; give a fraction up to 1")
         return self
 
     def batch_for(self, sample_values: int) -> int:

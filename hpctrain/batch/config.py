@@ -39,9 +39,10 @@ class BatchTable(KindConfig):
     """
     micro_batch: int | None = Field(default=None, ge=1)
     """Maximum number of samples per forward pass on a rank, to bound memory. A larger local batch
-    uses gradient accumulation, which gives the same gradient. If batch normalization cannot handle
-    a single sample, micro-batches of 2 and 1 are merged into one of 3. By default a rank's local
-    batch is one micro-batch; with an adaptive policy the limit is the initial local batch size.
+    uses gradient accumulation, which gives the same gradient unless batch normalization or the loss
+    compares the samples of a pass. If batch normalization cannot handle a single sample,
+    micro-batches of 2 and 1 are merged into one of 3. By default a rank's local batch is one
+    micro-batch; with an adaptive policy the limit is the initial local batch size.
     """
     measure: Literal["auto", "on", "off"] = "auto"
     """When to measure the gradient noise. "auto" measures if the policy needs the noise, or if
@@ -269,7 +270,7 @@ class Diversity(AdaptiveTable):
     """Configuration of a batch size within the diversity's bound: [batch] kind = "diversity"."""
 
     kind: Literal["diversity"] = "diversity"
-    """Grow the batch size to (1 + delta) * batch_global + delta * B_S. B_S is the dataset size
+    """Move the batch size toward (1 + delta) * batch_global + delta * B_S. B_S is the dataset size
     times the gradient diversity. Use it with [lr] kind = "sqrt", which is the default in a script.
     """
     delta: float = Field(default=DEFAULT_DELTA, gt=0.0)

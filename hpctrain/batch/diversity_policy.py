@@ -10,8 +10,16 @@ one that needs at most 1 + delta times as many samples as B0, because it solves
 
     1 + B / B_S = (1 + delta) (1 + B0 / B_S).
 
-The batch size never shrinks. No step time enters the rule, so a run is reproducible. B_S is
-estimated without per-sample gradients; see `noise/noise_scale_estimate.py`.
+Three limits keep one estimate from deciding a run:
+
+- A decision grows the batch by at most a tenth. While B_S falls fast, even its lower confidence
+  bound is often too high, because it rests on earlier steps.
+- The batch shrinks, but not below B0, if even the upper confidence bound of B_S does not permit it.
+- While B_S is below a quarter of B0, the batch stays at B0. A larger one would save under 5 % of
+  the steps.
+
+No step time enters the rule, so a run is reproducible. B_S is estimated without per-sample
+gradients; see `noise/noise_scale_estimate.py`.
 
 Source: Yin et al. 2018, "Gradient Diversity: a Key Ingredient for Scalable Distributed Learning",
 arXiv 1706.05699, bound the batch size by delta B_S + 1. Difference: their reference is a batch of
@@ -21,31 +29,37 @@ one sample, and ours is B0. The model of the samples is that of McCandlish et al
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.batch.scaling_efficiency import format_noise_interval, gradient_noise_log_fields
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.state import State
 
 if TYPE_CHECKING:
     from hpctrain.batch.config import Diversity
 
+_MAX_GROWTH = 1.1
+_MIN_USEFUL_DIVERSITY = 0.25
+"""The least B_S, relative to the initial batch size, for which the batch grows."""
+
 
 def permitted_batch_size(initial_batch: int, noise: NoiseEstimate, delta: float) -> int:
     """Return the largest global batch size that the gradient diversity permits. Pure."""
-    if noise.resolved:
-        b_s = noise.b_s
-    else:
-        # A large B_S may stay too uncertain for a point estimate throughout a run, so use the lower
-        # confidence bound, which keeps rising.
-        b_s = noise.low
-    return int((1.0 + delta) * initial_batch + delta * b_s)
+    return int((1.0 + delta) * initial_batch + delta * _choose_estimate(noise))
+
+
+def _choose_estimate(noise: NoiseEstimate) -> float:
+    # A large B_S may stay too uncertain for a point estimate throughout a run, so use the lower
+    # confidence bound, which keeps rising.
+    return noise.b_s if noise.resolved else noise.low
 
 
 class DiversityPolicy(PeriodicBatchPolicy):
-    """Grows the global batch size as far as the measured gradient diversity permits.
+    """Moves the global batch size toward the largest that the gradient diversity permits.
 
     Args:
         config: The [batch] configuration section.
@@ -57,29 +71,44 @@ class DiversityPolicy(PeriodicBatchPolicy):
         super().__init__(config)
         self._initial_batch = config.batch_global
         """B0 of the run's first job. A script's `batch_global` changes with the world size."""
+        self._limits_growth = True
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
-        """Return the permitted batch size, or the current one if that is larger."""
+        """Return a batch size that is closer to the permitted one, or else the current one."""
         facts: DecisionFacts = {**gradient_noise_log_fields(seen.noise), "action": "keep"}
         if seen.noise is None:
             return self.keep_batch_size("the gradient diversity is not known yet", facts)
 
-        permitted = permitted_batch_size(self._initial_batch, seen.noise, self._config.delta)
+        permitted = self._permit(_choose_estimate(seen.noise))
         reason = f"{format_noise_interval(seen.noise)}, which permits {permitted}"
-        batch = self._config.within(permitted)
-        if batch <= self.batch_size:
+        batch = max(permitted, self.batch_size)
+        if self._limits_growth:
+            batch = min(batch, math.ceil(_MAX_GROWTH * self.batch_size))
+            if seen.noise.resolved:
+                batch = min(batch, self._permit(seen.noise.high))
+        batch = self._config.within(batch)
+        if batch == self.batch_size:
             return self.keep_batch_size(reason, facts)
 
-        facts["action"] = "grow"
+        facts["action"] = "grow" if batch > self.batch_size else "shrink"
         return self.change_batch_size(batch, reason, facts)
+
+    def _permit(self, b_s: float) -> int:
+        """Return the largest batch size that this gradient diversity permits."""
+        initial = self._initial_batch
+        if self._limits_growth and b_s < _MIN_USEFUL_DIVERSITY * initial:
+            return initial
+        return int((1.0 + self._config.delta) * initial + self._config.delta * b_s)
 
     def state(self) -> State:
         """Return the current and the initial batch size, for a checkpoint."""
         state = super().state()
         state.counters["initial"] = self._initial_batch
+        state.counters["limits_growth"] = self._limits_growth
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the current and the initial batch size from a checkpoint."""
         super().load_state(state)
         self._initial_batch = int(state.counters.get("initial") or self._initial_batch)
+        self._limits_growth = read_kept_settings(state.counters).limits_batch_growth

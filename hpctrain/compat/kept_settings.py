@@ -47,6 +47,12 @@ class KeptSettings:
     """In 0.3.0, synchronization rules did not sum over the shards of an FSDP model."""
     counts_all_optimizers: bool
     """Up to 0.3.0, only the steps of the given optimizers counted toward a round."""
+    limits_batch_growth: bool
+    """Up to 0.9.0, the diversity policy followed every estimate upward at once, and never down."""
+    seeds_validation: bool
+    """Up to 0.9.0, a validation drew its random numbers from training's generators."""
+    finds_rare_inputs: bool
+    """In 0.9.0, the rule for Adam knew a lookup table only by rows whose gradient was zero."""
 
 
 def read_kept_settings(counters: Mapping[str, Any]) -> KeptSettings:
@@ -69,4 +75,7 @@ def read_kept_settings(counters: Mapping[str, Any]) -> KeptSettings:
         scales_residual=counters.get("scales_residual", False),
         sums_over_shards=counters.get("sums_over_shards", False),
         counts_all_optimizers=counters.get("all_optimizers", False),
+        limits_batch_growth=counters.get("limits_growth", False),
+        seeds_validation=counters.get("seeds_validation", False),
+        finds_rare_inputs=counters.get("finds_rare_inputs", False),
     )

@@ -12,7 +12,7 @@ from hpctrain.config_base import Evaluate, Table, TopologyConfig, Train, Watchdo
 from hpctrain.data import DataConfig
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, ExchangeConfig, Topk
-from hpctrain.models import ModelConfig
+from hpctrain.models import CustomModel, ModelConfig
 from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.regularize import RegularizerConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
@@ -110,15 +110,16 @@ class Run(Table):
         return tree
 
     @model_validator(mode="after")
-    def _default_to_adam_rule(self) -> Run:
-        """Default `exchange.gives` to "gradient" for top-k with error feedback and AdamW.
+    def _default_to_gradients(self) -> Run:
+        """Default top-k's `gives` to "gradient" where the optimizer needs that.
 
-        The update rule that top-k chooses for Adam requires that the optimizer receives gradients.
+        Top-k cannot run an optimizer class itself, and its rule for Adam works on gradients.
         """
         topk = self.exchange
-        if not (isinstance(topk, Topk) and isinstance(self.optimiser, AdamW)):
+        if not isinstance(topk, Topk):
             return self
-        if topk.rule == "auto" and topk.feedback:
+        uses_adam_rule = isinstance(self.optimiser, AdamW) and topk.rule == "auto" and topk.feedback
+        if uses_adam_rule or not isinstance(self.optimiser, Sgd | AdamW):
             # pydantic forbids assignment to the fields of a frozen class such as this one.
             vars(self)["exchange"] = topk.with_default_gives("gradient")
         return self
@@ -227,8 +228,14 @@ class Run(Table):
                 "[[sync]] rule lets them run asynchronously: drop the key, or set the rule's "
                 "unit to steps and asynchronous to false"
             )
+        if self.data.drop_last and self.is_asynchronous:
+            raise ValueError(
+                "data.drop_last needs ranks that reach the end of an epoch together, and a "
+                "[[sync]] rule lets them run asynchronously: drop one of the two"
+            )
         best = self.evaluate.keep_best  # a leading "-" means that lower is better
-        if not self.evaluate.metrics and best.removeprefix("-") not in ("", *_EVAL_METRICS):
+        has_own_metrics = self.evaluate.metrics or isinstance(self.model, CustomModel)
+        if not has_own_metrics and best.removeprefix("-") not in ("", *_EVAL_METRICS):
             raise ValueError(
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other metrics need a function in evaluate.metrics"

@@ -16,6 +16,7 @@ no synchronization to the training method:
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 
 import torch
 
@@ -157,10 +158,16 @@ class ControlPlane:
         comm: All ranks.
         replicas: The groups of ranks that hold identical parameters.
         asynchronous: True if replicas make different numbers of steps.
+        n_terms: The number of further terms of the loss, which are summed like it.
     """
 
     def __init__(
-        self, comm: Communicator, replicas: ReplicaLayout, *, asynchronous: bool = False
+        self,
+        comm: Communicator,
+        replicas: ReplicaLayout,
+        *,
+        asynchronous: bool = False,
+        n_terms: int = 0,
     ) -> None:
         self.asynchronous = asynchronous
         # This rank's values of the last step, and the same reduced over its replica.
@@ -169,8 +176,8 @@ class ControlPlane:
         self._replica_sums = SummedStepStats()
         self._replica_maxima = MaxReducedFlags()
 
-        self._replica_message = LockstepStatsAllreduce(replicas.replica_comm.duplicate())
-        self._world_message = StepStatsAllreduce(comm.duplicate())
+        self._replica_message = LockstepStatsAllreduce(replicas.replica_comm.duplicate(), n_terms)
+        self._world_message = StepStatsAllreduce(comm.duplicate(), n_terms)
         self.reduces_every_step = replicas.n_replicas == 1
         """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
         self._accumulated = SummedStepStats()
@@ -383,9 +390,10 @@ def _sums_from_logged_fields(values: list[float]) -> SummedStepStats:
 
 
 def _add_interval_sums(before: SummedStepStats, after: SummedStepStats) -> SummedStepStats:
-    """Add the loss, correct-answer, sample and inf/NaN counts of `before` to those of `after`.
+    """Add the losses and the counts of correct answers, samples and inf/NaN of two intervals.
 
     All other fields are running totals already, so the result takes them from `after`.
     """
     both = {name: getattr(before, name) + getattr(after, name) for name in _PER_INTERVAL_FIELDS}
-    return replace(after, **both)
+    terms = map(sum, zip_longest(before.terms, after.terms, fillvalue=0.0))
+    return replace(after, **both, terms=tuple(terms))

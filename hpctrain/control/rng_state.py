@@ -32,6 +32,11 @@ class RngState:
         sequence = np.random.SeedSequence((self._seed, self._rank, samples))
         self._seed_all_generators(int(sequence.generate_state(1)[0]))
 
+    def seed_for_validation(self) -> None:
+        """Seed each rank differently, but alike for all validations of a run."""
+        sequence = np.random.SeedSequence((self._seed, self._rank), spawn_key=(1,))
+        self._seed_all_generators(int(sequence.generate_state(1)[0]))
+
     def state(self) -> State:
         """Return the Python, NumPy and torch RNG states as integer tensors, for a checkpoint."""
         tensors = GLOBAL_RNGS.state()

@@ -47,6 +47,10 @@ class Source(Table):
     """Concentration parameter of partition = "dirichlet". A small value gives each rank few
     classes, and a large value gives an even mix of classes.
     """
+    drop_last: bool = False
+    """Skip the samples at the end of an epoch, or of the run, that do not fill a batch. They still
+    count toward the run's length and its schedule, so an epoch keeps its size.
+    """
     prefetch: int = Field(default=1, ge=0, le=64)
     """Number of batches that a background thread prefetches; 0 = none."""
     limit_train: int | None = Field(default=None, ge=1)
@@ -62,6 +66,11 @@ class Source(Table):
             raise ValueError(
                 'partition = "dirichlet" needs class labels, and these data have none; use "shard" '
                 'or "iid"'
+            )
+        if self.drop_last and self.partition != "iid":
+            raise ValueError(
+                f'drop_last needs partition = "iid", because with "{self.partition}" each rank '
+                "runs out of samples at another step; drop one of the two"
             )
         needs_alpha = self.partition == "dirichlet"
         has_alpha = self.alpha is not None

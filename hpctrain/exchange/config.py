@@ -409,7 +409,7 @@ class TopkSettings(Scoped):
     adamw) and gradient clipping before the top-k selection, and the result is subtracted from the
     parameters. With "gradient", the selected gradient elements are passed to any optimizer. In a
     custom training loop, "gradient" is the default and the only choice. It is also the default of
-    kind = "topk" with adamw, if `rule` applies.
+    kind = "topk" with an optimizer class, and with adamw if `rule` applies.
     """
     rule: Literal["auto", "plain"] = "auto"
     """With "auto", gradients for Adam or AdamW follow hpctrain's own rule, which weighs the

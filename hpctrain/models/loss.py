@@ -28,6 +28,7 @@ from hpctrain.compat import torch_compat
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError, warn_user
+from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_loss
 from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.transport.launcher_env import detect_launcher_from_env
@@ -36,6 +37,7 @@ Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]
 """The loss and the correctness (accuracy) of each sample or token."""
 OnErrors = Callable[[Tensor, Tensor], None]
+OnTerms = Callable[[LossTerms], None]
 _FLOAT32_SCALES = (1e-30, 1e30)
 """Targets of another magnitude come too close to the limits of float32."""
 
@@ -48,13 +50,14 @@ def per_sample_loss(
     *,
     compiles: bool = False,
     on_errors: OnErrors | None = None,
+    on_terms: OnTerms | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Run the forward pass and return each sample's loss and correctness.
 
     Args:
         module: The model. If it has a method `per_sample_loss(inputs, targets)`, that is called
-            instead and returns loss_B or (loss_B, correct_B). If the items are not (input, target)
-            pairs, it is called with the batch alone.
+            instead and returns loss_B, (loss_B, correct_B), or a dictionary with a "loss". If the
+            items are not (input, target) pairs, it is called with the batch alone.
         spec: The description of the data.
         inputs: (B, *input_shape). Float inputs are converted to the parameters' dtype.
         targets: int64 (B,) for classification, int64 (B, T) for language, float (B, ...) with
@@ -63,6 +66,7 @@ def per_sample_loss(
         compiles: Compile the per-token or per-pixel loss with `torch.compile`. It then reads the
             outputs in their own dtype and allocates nothing of their size except the gradient.
         on_errors: Receives a regression's errors (B, n_outputs), which are 0 at gaps, and targets.
+        on_terms: Receives the other entries of a custom loss's dictionary, if there are any.
 
     Returns:
         loss_B, differentiable and in the parameters' dtype even under autocast, and correct_B in
@@ -76,12 +80,12 @@ def per_sample_loss(
     inputs = cast_inputs(inputs, module)
     if (custom_loss := getattr(module, "per_sample_loss", None)) is not None:
         args = custom_loss_args(inputs, targets)
-        loss_B, correct_B = _validate_custom_loss(custom_loss(*args), len(inputs), dtype)
+        returned = custom_loss(*args)
         custom_counts = getattr(module, "counts", None)
-        # A sample without valid targets may have a NaN loss (an empty mean), so set its loss to 0.
-        if custom_counts is not None:
-            valid_B = torch.as_tensor(custom_counts(*args), device=loss_B.device) > 0
-            loss_B = loss_B.where(valid_B, 0)
+        counts = None if custom_counts is None else torch.as_tensor(custom_counts(*args))
+        loss_B, correct_B, terms = split_custom_loss(returned, len(inputs), dtype, counts)
+        if terms and on_terms:
+            on_terms(terms)
         return loss_B, correct_B
     if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(
@@ -89,12 +93,18 @@ def per_sample_loss(
             "targets), or per_sample_loss(batch) if items are not pairs; it returns one loss per "
             "sample"
         )
-    outputs = module(inputs)
-    if hasattr(outputs, "logits"):  # a Hugging Face model
-        outputs = outputs.logits
-        if spec.task == "language":  # The model's vocabulary may be padded beyond the tokenizer's.
-            spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
-    if targets.is_complex() or (isinstance(outputs, Tensor) and outputs.is_complex()):
+    returned = module(inputs)
+    outputs = getattr(returned, "logits", returned)  # of a Hugging Face model
+    if not isinstance(outputs, Tensor):
+        raise ConfigError(
+            f"the model's forward returned {describe_value(outputs)}, and the built-in losses take "
+            "one tensor. Return only that tensor, or give the model a method "
+            "per_sample_loss(inputs, targets) that returns one loss per sample"
+        )
+    if outputs is not returned and spec.task == "language":
+        # The model's vocabulary may be padded beyond the tokenizer's.
+        spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
+    if targets.is_complex() or outputs.is_complex():
         raise ConfigError(
             "the model's outputs or the targets are complex, and the built-in losses take real "
             "numbers. Give the model a method per_sample_loss(inputs, targets) that returns one "
@@ -191,14 +201,14 @@ def validation_loss(
     *,
     compiles: bool = False,
     on_errors: OnErrors | None = None,
+    on_terms: OnTerms | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Return each sample's loss and correctness, detached, for validation.
 
     The arguments are those of `per_sample_loss`.
     """
-    compute = partial(
-        per_sample_loss, module, spec, inputs, targets, compiles=compiles, on_errors=on_errors
-    )
+    compute = partial(per_sample_loss, module, spec, inputs, targets, compiles=compiles)
+    compute = partial(compute, on_errors=on_errors, on_terms=on_terms)
     loss_B, correct_B = call_no_grad_if_possible(compute)
     return loss_B.detach(), correct_B
 
@@ -441,27 +451,3 @@ def _check_output_shape(
         f"the model returned outputs of shape {tuple(outputs.shape)}; this task needs "
         f"{expected}. {remedy}"
     )
-
-
-def _validate_custom_loss(
-    returned: Tensor | tuple[Tensor, Tensor], n_samples: int, dtype: torch.dtype
-) -> tuple[Tensor, Tensor]:
-    """Check that a user-defined loss returned one value per sample, and convert it to `dtype`.
-
-    Returns the per-sample loss and correctness; the latter is NaN if the user did not report it.
-    """
-    loss_B, correct_B = returned if isinstance(returned, tuple) else (returned, None)
-    if loss_B.is_complex():
-        raise ConfigError(
-            "the model's per_sample_loss returned complex numbers; a loss must be real, such as "
-            "(outputs - targets).abs().square()"
-        )
-    if correct_B is None:
-        correct_B = torch.full((n_samples,), torch.nan, dtype=dtype, device=loss_B.device)
-    for name, tensor in (("loss", loss_B), ("correctness", correct_B)):
-        if tensor.shape != (n_samples,):
-            raise ConfigError(
-                f"the model's per_sample_loss returned a {name} of shape {tuple(tensor.shape)} for "
-                f"{n_samples} samples; it must return one value per sample, shape ({n_samples},)."
-            )
-    return loss_B.to(dtype), correct_B.detach().to(dtype)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,10 +18,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.compat import torch_compat
-from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.data.spec import Spec
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
+from hpctrain.models.module_snapshot import preserve_module
 
 _log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class OutputProbe:
 
         The module must be in eval mode. Exceptions from its forward pass are not caught.
         """
-        with _preserve_module(module):
+        with preserve_module(module):
             outputs = _compute_outputs(module, self.input_shape, self.input_dtype)
         if len(outputs) != len(self.outputs) or not np.isfinite(outputs).all():
             return float("inf")
@@ -77,7 +77,7 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
     for shape in shapes:
         try:
             # Run eagerly, because compiled layers would be recompiled for the probe's shape.
-            with _preserve_module(module), force_eager_mode(), index_check:
+            with preserve_module(module), force_eager_mode(), index_check:
                 first = _compute_outputs(module, shape, spec.input_dtype)
                 second = _compute_outputs(module, shape, spec.input_dtype)
         except Exception as error:  # a user's model need not accept a made-up input
@@ -150,42 +150,3 @@ def _iter_float_tensors(value: Any) -> Iterator[Tensor]:
 
 def _find_device(module: nn.Module) -> torch.device:
     return next((parameter.device for parameter in module.parameters()), torch.device("cpu"))
-
-
-@contextmanager
-def preserve_generators() -> Iterator[None]:
-    """Restore the global generators of Python, NumPy and torch after the block."""
-    state = GLOBAL_RNGS.state()
-    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-    gpu_states = [torch.cuda.get_rng_state(gpu) for gpu in gpus]
-    try:
-        yield
-    finally:
-        GLOBAL_RNGS.load_state(state)
-        for gpu, gpu_state in zip(gpus, gpu_states, strict=True):
-            torch.cuda.set_rng_state(gpu_state, gpu)
-
-
-@contextmanager
-def _preserve_module(module: nn.Module) -> Iterator[None]:
-    """Restore the generators, and a module's attributes and buffers, after the block."""
-    # Restore attributes together with buffers: a model often keeps a cache in a buffer and the
-    # cache's length in an attribute.
-    tables = [vars(part) for part in module.modules()]
-    tables += [torch_compat.buffer_dict(part) for part in module.modules()]
-    # Also restore the contents of dict attributes, in which a model may count its calls.
-    tables += [v for part in module.modules() for v in vars(part).values() if type(v) is dict]
-    entries = [dict(table) for table in tables]
-    buffers = [(buffer, buffer.clone()) for buffer in module.buffers()]
-    try:
-        with preserve_generators():
-            yield
-    finally:
-        for table, saved in zip(tables, entries, strict=True):
-            for key in table.keys() - saved.keys():
-                del table[key]
-            table.update(saved)
-        for buffer, values in buffers:
-            # Write back only changed buffers, because a buffer made by `expand` cannot be written.
-            if buffer.layout == torch.strided and not torch.equal(buffer, values):
-                buffer.detach().copy_(values)

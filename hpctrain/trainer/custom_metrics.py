@@ -15,16 +15,23 @@ from torch.nn.utils.rnn import pad_sequence
 from hpctrain.config_base import import_user_function
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.data.loading.opaque_batch import OpaqueBatch
+from hpctrain.data.shared_memory import available_memory_bytes
 from hpctrain.errors import ConfigError
+from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import (
     call_no_grad_if_possible,
     cast_inputs,
     custom_loss_args,
     to_original_units,
 )
+from hpctrain.models.module_snapshot import preserve_module
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import list_validation_indices, read_observed_targets
 from hpctrain.transport.communicator import Communicator
+from hpctrain.units import format_bytes
+
+_PEAK_FACTOR = 3
+"""Rank 0 holds the gathered parts, their concatenation, and the message that it is unpacking."""
 
 
 class CustomMetrics:
@@ -103,6 +110,32 @@ class CustomMetrics:
         return {name: value for name, value in named if name is not None}
 
 
+def describe_metrics_memory(ctx: TrainingContext) -> str:
+    """Return a warning if the inputs of `evaluate.metrics` cannot fit on rank 0, else "". Local."""
+    samples = ctx.data.test
+    if not ctx.config.evaluate.metrics or not len(samples):
+        return ""
+    module = ctx.flat.module
+    rows = np.arange(min(len(samples), 2))
+    try:
+        with preserve_module(module), force_eager_mode():
+            module.eval()
+            inputs, targets = (part.to(ctx.device) for part in samples.batch(rows, epoch=0))
+            pair = [_compute_model_outputs(module, inputs, targets), _select_targets(targets)]
+    except Exception:  # noqa: BLE001 - it recurs in the first validation, with a better message
+        return ""
+    tensors = [leaf for leaf in iter_leaves(pair) if isinstance(leaf, Tensor)]
+    size = sum(tensor.nbytes for tensor in tensors) * len(samples) / len(rows)
+    available = available_memory_bytes()
+    if available is None or _PEAK_FACTOR * size <= available:
+        return ""
+    return (
+        f"evaluate.metrics collects {format_bytes(size)} of outputs and targets on rank 0, and "
+        f"needs about {_PEAK_FACTOR} times that, but this node has {format_bytes(available)} free. "
+        "Return the metrics from per_sample_loss in a dictionary instead, or lower data.limit_test"
+    )
+
+
 def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
     """Run the model without gradients, and return its outputs for the user's metric function.
 
@@ -150,6 +183,12 @@ def _concat_nested_batches(parts: Sequence[Any], ctx: TrainingContext) -> Any:
 
 def _concat_padded(tensors: tuple[Tensor, ...], ignore_index: int | None) -> Tensor:
     """Concatenate tensors along the sample axis, padding short sequences with `ignore_index`."""
+    if not all(isinstance(tensor, Tensor) and tensor.ndim for tensor in tensors):
+        raise ConfigError(
+            "evaluate.metrics takes tensors with one row for each sample, but the model's outputs "
+            "include something else, such as a mean loss; give it a method `predict` that returns "
+            "only such tensors, or return your metrics from per_sample_loss in a dictionary"
+        )
     if len({tensor.shape[1:] for tensor in tensors}) == 1:
         return torch.cat(tensors)
     if ignore_index is None:

@@ -1,4 +1,4 @@
-"""Tracks the best evaluation of a run, for `evaluate.keep_best` and `evaluate.patience`."""
+"""Tracks the best evaluation of a run, for `keep_best`, `patience` and `target` of [evaluate]."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ class EarlyStopping:
         self._sign = -1.0 if lower_is_better else 1.0
         """The metric times this sign is its score, for which higher is always better."""
         self._patience = config.patience
+        self._target = config.target
         self.value: float | None = None
         self.step = 0
         self.evals_since_best = 0
@@ -65,7 +66,7 @@ class EarlyStopping:
         if self._name and self._name not in names:
             raise ConfigError(
                 f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}; '
-                "choose one of these, or compute the metric with evaluate.metrics"
+                "choose one of these, or compute it in evaluate.metrics or per_sample_loss"
             )
 
     def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
@@ -138,8 +139,22 @@ class EarlyStopping:
 
     @property
     def should_stop(self) -> bool:
-        """True if `evaluate.patience` evaluations in a row have brought no improvement."""
-        return self._patience > 0 and self.evals_since_best >= self._patience
+        """True if the metric has reached its target, or has not improved for too long."""
+        has_stalled = self._patience > 0 and self.evals_since_best >= self._patience
+        return has_stalled or self._has_reached_target()
+
+    def describe_stop(self) -> str:
+        """Return the message that says why `should_stop` is true. Local."""
+        if self.value is not None and self._has_reached_target():
+            value = format_metric(self._name, self.value)
+            return f"target reached: {self._name} was {value} at step {self.step}"
+        text = f"no improvement in {self.evals_since_best} evaluation(s)"
+        return f"early stopping: {text} on {self.goal}"
+
+    def _has_reached_target(self) -> bool:
+        if self._target is None or self.value is None:
+            return False
+        return self._sign * self.value >= self._sign * self._target
 
     def best_metric_log_fields(self) -> dict[str, Any]:
         """Return the best value and its step for the evaluation's row in the metrics file.

@@ -5,18 +5,25 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 
 import torch
 
 from hpctrain.clock import IntervalTrigger
+from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.eval_loader import iter_eval_batches
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.loading.sampler import eval_batch_indices
+from hpctrain.errors import ConfigError
+from hpctrain.models.custom_loss import LossTerms
 from hpctrain.models.loss import OnErrors, count_loss_targets, regression_rmse, validation_loss
+from hpctrain.models.module_snapshot import preserve_generators
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.state import Counter
 from hpctrain.trainer.custom_metrics import CustomMetrics
 from hpctrain.trainer.early_stopping import EarlyStopping
+from hpctrain.trainer.loss_terms import ValidationTerms
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import VariableErrors
 from hpctrain.transport.communicator import Communicator
@@ -34,6 +41,7 @@ class Evaluator:
         self._variable_errors = VariableErrors.create(ctx)
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
+        self._is_seeded = True
 
     def is_validation_due(self) -> bool:
         """Return True if the configured number of steps or epochs calls for a validation now.
@@ -69,7 +77,7 @@ class Evaluator:
         when = ctx.config.evaluate.replicas
         evaluates_replicas = when == "always" or (when == "end" and is_last)
         if ctx.replicas.n_replicas > 1 and evaluates_replicas:
-            with ctx.eval_weights.use_local_weights():
+            with ctx.eval_weights.use_local_weights(), self._use_validation_seed():
                 replica_results = compute_validation_metrics(ctx, ctx.replicas.replica_comm)
             results |= ctx.eval_weights.metric_stats_over_replicas(
                 replica_results, ctx.sync_rules.leader_replica
@@ -89,8 +97,31 @@ class Evaluator:
         custom = CustomMetrics(ctx)
         errors = self._variable_errors
         on_errors = errors.add if errors else None
-        results = compute_validation_metrics(ctx, ctx.comm, custom.store_batch_outputs, on_errors)
-        return results, errors.finish() if errors else {}, custom.gather_and_compute(ctx.comm)
+        terms = ValidationTerms()
+        with self._use_validation_seed():
+            results = compute_validation_metrics(
+                ctx, ctx.comm, custom.store_batch_outputs, on_errors, terms
+            )
+            by_variable = errors.finish() if errors else {}
+            metrics = custom.gather_and_compute(ctx.comm)
+        if not hasattr(ctx.flat.module, "per_sample_loss"):
+            return results, by_variable, metrics
+        means = terms.reduce(ctx.comm)
+        if both := sorted(means.keys() & metrics.keys()):
+            raise ConfigError(
+                f'per_sample_loss and evaluate.metrics both return "{both[0]}"; rename one of them'
+            )
+        return results, by_variable, means | metrics
+
+    @contextmanager
+    def _use_validation_seed(self) -> Iterator[None]:
+        """Give every validation the same random numbers, and keep them apart from training's."""
+        if not self._is_seeded:
+            yield
+            return
+        with preserve_generators():
+            self._ctx.rng.seed_for_validation()
+            yield
 
     def schedule_state_dict(self) -> dict[str, Counter]:
         """Return the counters that decide when the next validation is due, for a checkpoint.
@@ -98,7 +129,7 @@ class Evaluator:
         The name of the metric that selects the best model is included. Local.
         """
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
-        return {**fired, **self.early_stopping.state_dict()}
+        return {**fired, "seeds_validation": self._is_seeded, **self.early_stopping.state_dict()}
 
     def load_schedule_state(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint the counters that decide when the next validation is due.
@@ -110,6 +141,7 @@ class Evaluator:
         )
         self._by_steps.restore_from_checkpoint(int(counters["by_steps"] or 0), self._ctx.clock.step)
         self.early_stopping.load_state_dict(counters)
+        self._is_seeded = read_kept_settings(counters).seeds_validation
 
 
 def compute_validation_metrics(
@@ -117,6 +149,7 @@ def compute_validation_metrics(
     comm: Communicator,
     on_batch: Callable[[BatchData, BatchData], None] = lambda *_: None,
     on_errors: OnErrors | None = None,
+    terms: ValidationTerms | None = None,
 ) -> dict[str, float]:
     """Return the validation loss and accuracy of the current parameters. Collective over `comm`.
 
@@ -127,13 +160,18 @@ def compute_validation_metrics(
     sums = torch.zeros(2, dtype=torch.float64, device=ctx.device)  # losses, correct answers
     count = 0.0
     gaps: torch.Tensor | int = 0  # missing target values
+    compute_losses = partial(
+        validation_loss, module, spec, compiles=ctx.compiles_loss, on_errors=on_errors
+    )
     for inputs, targets in validation_batches(ctx, comm, ctx.config.evaluate.batch):
+        batch_terms: LossTerms = {}
         with ctx.autocast():
-            losses = validation_loss(
-                module, spec, inputs, targets, compiles=ctx.compiles_loss, on_errors=on_errors
-            )
+            losses = compute_losses(inputs, targets, on_terms=batch_terms.update)
         sums += torch.stack([values.sum() for values in losses]).double()
-        count += count_loss_targets(module, spec, inputs, targets)
+        batch_count = count_loss_targets(module, spec, inputs, targets)
+        count += batch_count
+        if terms:
+            terms.add(batch_terms, batch_count)
         if spec.has_gaps and isinstance(targets, torch.Tensor):
             gaps += targets.isnan().sum()
         on_batch(inputs, targets)

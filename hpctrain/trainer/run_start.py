@@ -89,6 +89,7 @@ def log_run_start(
         resolved.record, open_progress_display(ctx), clock.step, writes=not finished
     )
     logger = run_manager.logger
+    logger.name_terms = ctx.loss_terms.name_means
     size = extrapolate_size(trainer.state_dict(), ctx.comm.size)
     logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:
@@ -109,7 +110,7 @@ def log_run_start(
                 add_resume_warning(claimed_run.folder.path, "changed", text)
     if finished:
         return
-    for text in (*ctx.data.warnings, *_describe_idle_cores(ctx, cores)):
+    for text in (*ctx.data.warnings, *ctx.warnings, *_describe_idle_cores(ctx, cores)):
         if claimed_run:
             logger.warn(clock, text)
         else:  # a dry run has no metrics file

@@ -9,8 +9,9 @@ import torch
 from hpctrain.config_base import import_user_function
 from hpctrain.errors import ConfigError
 from hpctrain.models.compile_and_recompute import force_eager_mode
+from hpctrain.models.custom_loss import LossTerms
 from hpctrain.models.loss import validation_loss
-from hpctrain.trainer.custom_metrics import CustomMetrics
+from hpctrain.trainer.custom_metrics import CustomMetrics, describe_metrics_memory
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.evaluator import build_eval_metrics, validation_batches
 from hpctrain.trainer.training_context import TrainingContext
@@ -43,15 +44,33 @@ def run_validation_sanity_check(
         first_batches = list(islice(batches, 2 if metrics else 1))
         del batches  # ends the loader's background reading
         for inputs, targets in first_batches:
+            terms: LossTerms = {}
             with ctx.autocast():
-                _, correct_B = validation_loss(module, ctx.spec, inputs, targets)
+                _, correct_B = validation_loss(
+                    module, ctx.spec, inputs, targets, on_terms=terms.update
+                )
             custom_metrics.store_batch_outputs(inputs, targets)
             if not metrics:
                 # Only the metrics' names matter here. A task without an accuracy gives NaN.
-                early_stopping.check_metric_exists(
-                    build_eval_metrics(ctx, loss=0.0, accuracy=float(correct_B.sum()))
-                )
+                built_in = build_eval_metrics(ctx, loss=0.0, accuracy=float(correct_B.sum()))
+                early_stopping.check_metric_exists([*built_in, *terms])
         custom_metrics.concat_batches()  # the metric function itself may need more samples
+
+
+def list_startup_warnings(ctx: TrainingContext) -> list[str]:
+    """Return the warnings about a tiny last batch and the memory of `evaluate.metrics`.
+
+    All ranks make the same pass, because a model may be collective.
+    """
+    warnings = [describe_metrics_memory(ctx)]
+    batch = ctx.config.batch
+    clock = ctx.clock
+    # The last batch of an adaptive size is known only when it comes.
+    if not batch.adaptive and clock.total_samples >= clock.samples_per_epoch:
+        last = clock.samples_per_epoch % batch.batch_global
+        if clock.samples_per_epoch > batch.batch_global:
+            warnings.append(ctx.describe_tiny_batch(last, batch.batch_global))
+    return list(filter(None, warnings))
 
 
 def _check_batchnorm_batch_size(ctx: TrainingContext) -> None:

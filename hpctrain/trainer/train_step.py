@@ -25,8 +25,9 @@ from hpctrain.clock import ProgressSnapshot
 from hpctrain.control.control_plane import ReducedStepStats
 from hpctrain.data.loading.loader import RankBatch
 from hpctrain.data.loading.nested_batch import BatchData
-from hpctrain.errors import DataError, NonFinite
+from hpctrain.errors import ConfigError, DataError, NonFinite
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
+from hpctrain.models.custom_loss import LossTerms
 from hpctrain.models.loss import count_loss_targets, is_loss_per_token_or_pixel, per_sample_loss
 from hpctrain.noise.noise_monitor import StepGradNormMeasurement
 from hpctrain.sync.rule import TrainingStepInfo
@@ -105,12 +106,14 @@ class StepRunner(ABC):
             ctx.measurement.begin_micro_batch(len(targets))
             if position == len(micro_batches):  # earlier micro-batches only accumulate
                 ctx.exchange.arm(lr)
-            losses.append(_backward_micro_batch(ctx, inputs, targets, batch))
+            losses.append(_backward_micro_batch(ctx, inputs, targets, batch, logs_terms=True))
         ctx.flat.end_accumulation()
         if losses:
             loss_sums = torch.stack(losses).sum(0)
         else:
             loss_sums = ctx.flat.grads_P.new_zeros(2).double()  # no loss, no correct answer
+        if ctx.loss_terms.names:
+            loss_sums = torch.cat([loss_sums, ctx.loss_terms.pop_sums()])
         ctx.measurement.end_backward(batch, loss_sums)
         # Undo the regularizers' and the exchange's parameter shifts in reverse order.
         ctx.regularizers.restore_parameters()
@@ -143,7 +146,7 @@ class StepRunner(ABC):
         Waits for the GPU, but not for other ranks. Collective over the replica.
         """
         ctx = self._ctx
-        (loss, correct), squared_norms = ctx.measurement.read_grad_norms()
+        (loss, correct, *terms), squared_norms = ctx.measurement.read_grad_norms()
         if profile_marks.distorts_times:
             ctx.totals.steps_profiled += 1
         is_finite = math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite
@@ -151,6 +154,7 @@ class StepRunner(ABC):
             ctx.totals,
             loss=loss,
             correct=correct,
+            terms=tuple(terms),
             samples=samples,
             steps_done=ctx.clock.local_step + 1,
             samples_done=ctx.clock.local_samples + samples,
@@ -412,7 +416,12 @@ def accumulate_gradients(ctx: TrainingContext, batch: RankBatch) -> None:
 
 
 def _backward_micro_batch(
-    ctx: TrainingContext, inputs: BatchData, targets: BatchData, batch: RankBatch
+    ctx: TrainingContext,
+    inputs: BatchData,
+    targets: BatchData,
+    batch: RankBatch,
+    *,
+    logs_terms: bool = False,
 ) -> Tensor:
     """Run forward and backward on one micro-batch, adding to the existing gradients.
 
@@ -422,10 +431,19 @@ def _backward_micro_batch(
     Returns:
         A detached tensor of shape (2,): the sum of the losses and the number of correct answers.
     """
+    module = ctx.flat.module
+    terms: LossTerms = {}
     with ctx.autocast():
         loss_B, correct_B = per_sample_loss(
-            ctx.flat.module, ctx.spec, inputs, targets, compiles=ctx.compiles_loss
+            module, ctx.spec, inputs, targets, compiles=ctx.compiles_loss, on_terms=terms.update
         )
+    if not loss_B.requires_grad:
+        raise ConfigError(
+            "the loss has no gradient. Return from forward or per_sample_loss a result of the "
+            "trained parameters, without argmax(), detach() or item()"
+        )
+    if terms and logs_terms:
+        ctx.loss_terms.add(terms, batch.scale, weight=len(loss_B))
     loss = loss_B.sum() * batch.scale
     ctx.clipping.scale_residual_if_outlier()
     (loss / batch.batch_replica).backward()

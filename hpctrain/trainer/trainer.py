@@ -34,6 +34,10 @@ class Trainer:
         """The configuration stored in the checkpoint that was resumed; "" if there is none."""
         self.checkpoint_data_fingerprint = ""
         """The fingerprint of the data in that checkpoint; "" if it has none."""
+        self._checks_last_batch = ctx.config.batch.adaptive
+        """True until a tiny batch is reported. A fixed batch size is checked at the start."""
+        self._ends_without_step = False
+        """True if skipped samples have completed the run, so that no step knew it was the last."""
 
     def train(self) -> str | None:
         """Train until the run is complete or a stop is requested. Collective.
@@ -63,6 +67,7 @@ class Trainer:
         activities.end_loading(ctx.device)
         profiler = ctx.run_manager.profiler
         profiler.after_pause = lambda: activities.mark("outside_steps", ctx.clock.step)
+        drops_last = ctx.config.data.drop_last
         while not ctx.clock.done:
             note_step(ctx.clock.step)
             # Evaluating before the step, and not after it, lets a resumed run make up for an
@@ -72,10 +77,7 @@ class Trainer:
                 evaluator.run_validation()
                 activities.mark("outside_steps", ctx.clock.step)
                 if early_stopping.should_stop:
-                    text = f"no improvement in {early_stopping.evals_since_best} evaluation(s)"
-                    ctx.logger.log_message(
-                        ctx.clock, f"early stopping: {text} on {early_stopping.goal}"
-                    )
+                    ctx.logger.log_message(ctx.clock, early_stopping.describe_stop())
                     self._save_final_checkpoint(stopped=False)
                     return None
 
@@ -86,8 +88,12 @@ class Trainer:
                 ctx.anomalies.begin_own_work()
             started_s = time.perf_counter()
             decision = self.choose_next_batch_size()
+            if drops_last and self._skip_incomplete_batch(decision.batch_global):
+                continue  # the epoch or the run has ended
             with profile_marks.mark(profile_marks.INPUT):
                 batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
+            if batch.batch_global < decision.batch_global and self._checks_last_batch:
+                self._warn_of_tiny_batch(batch.batch_global, decision.batch_global)
             # Compute the learning rate after fetching, since the batch may be smaller than asked.
             lr = self.learning_rate(batch, decision.gain)
             control = self.step_runner.run_step(batch, lr, started_s)
@@ -110,6 +116,19 @@ class Trainer:
         self._save_final_checkpoint(stopped=False)
         evaluator.run_validation()
         return None
+
+    def _skip_incomplete_batch(self, batch_global: int) -> bool:
+        """Skip the next batch if it is too small, and return whether it was. Local."""
+        clock = self.ctx.clock
+        skipped = self.ctx.loader.skip_incomplete_batch(batch_global, clock.samples_left)
+        clock.samples += skipped
+        self._ends_without_step = skipped > 0 and clock.done
+        return skipped > 0
+
+    def _warn_of_tiny_batch(self, size: int, planned: int) -> None:
+        if text := self.ctx.describe_tiny_batch(size, planned):
+            self.ctx.logger.warn(self.ctx.clock, text)
+            self._checks_last_batch = False
 
     def choose_next_batch_size(self) -> Decision:
         """Choose and log the next step's global batch size and its learning-rate multiplier.
@@ -217,7 +236,8 @@ class Trainer:
         ctx.send_watchdog_heartbeat("checkpoint")
         if not stopped:
             ctx.watchdog.training_step = lambda: None  # the stall limit applies only to training
-        if not (stopped or ctx.clock.done):  # early stopping
+        stops_early = not (stopped or ctx.clock.done)
+        if stops_early or self._ends_without_step:
             sums = ctx.control_plane.allreduce_remaining_sums(ctx.clock.step)
             ctx.logger.log_final_step(
                 ctx.clock, sums, ctx.measurement.collect_metrics, ctx.control_plane.covered_steps

@@ -60,6 +60,7 @@ from hpctrain.runs.lock.open_run import find_enclosing_run_folder, open_and_lock
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
 from hpctrain.trainer.run_start import log_run_start
+from hpctrain.trainer.sanity_check import list_startup_warnings
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
@@ -174,6 +175,7 @@ def build_or_resume_trainer(
         clock = ctx.clock
         watchdog.training_step = lambda: clock.step
         flat.train()
+        ctx.warnings += list_startup_warnings(ctx)
         if comm.rank == 0:
             log_run_start(trainer, loaded, world.facts(), cores)
         if run_manager.claimed_run:

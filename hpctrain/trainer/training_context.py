@@ -40,6 +40,7 @@ from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import per_sample_loss
+from hpctrain.models.loss_probe import probe_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
@@ -54,6 +55,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
+from hpctrain.trainer.loss_terms import TrainingTerms
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.step_timer import StepTimer
 from hpctrain.trainer.unused_params import UnusedParameterTracker
@@ -62,6 +64,10 @@ from hpctrain.transport.control_allreduce import SummedStepStats
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.tensor_collectives import CollectivesPool
+
+_TINY_BATCH_DIVISOR = 4
+_TINY_PASS = 8
+"""A tiny batch has at most a quarter of the planned samples, and at most eight for each rank."""
 
 
 class TrainingContext:
@@ -135,7 +141,15 @@ class TrainingContext:
         self.loader = PrefetchingLoader(
             train, sampler, micro_batch, prefetch, self.device, data.processes
         )
-        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
+        self.warnings: list[str] = []
+        """The warnings about the model and its batches, which rank 0 logs at the start."""
+        self.loss_terms = self._probe_loss()
+        self.control_plane = ControlPlane(
+            comm,
+            self.replicas,
+            asynchronous=config.is_asynchronous,
+            n_terms=len(self.loss_terms.names),
+        )
         seed = config.seed + self.replicas.replica_index
         self.regularizers = RegularizerChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
@@ -165,6 +179,39 @@ class TrainingContext:
         """Checks the names that `evaluate.metrics` returns, on rank 0."""
         self.compiles_loss = config.train.compile and self.device.type == "cuda"
         """True if torch.compile covers the loss; on a CPU that would change earlier results."""
+
+    @property
+    def stands_in_for_job(self) -> bool:
+        """True if this process has only one rank's share of the batch, as for `hpctrain check`."""
+        return self.comm.is_simulated and not self.run_manager.claimed_run
+
+    def describe_tiny_batch(self, size: int, planned: int) -> str:
+        """Return a warning if batch normalization would get a tiny last batch, else "". Local."""
+        is_tiny = 0 < size <= min(planned // _TINY_BATCH_DIVISOR, _TINY_PASS * self.comm.size)
+        if not is_tiny or self.stands_in_for_job or self.config.data.drop_last:
+            return ""
+        if not any(layer.training for layer in self._batchnorm_layers()):
+            return ""
+        return (
+            f"the last batch of an epoch has only {size} of {planned} samples. Batch normalization "
+            "gets poor statistics from so few, which can spoil the model; set data.drop_last = true"
+        )
+
+    def _probe_loss(self) -> TrainingTerms:
+        """Try the model's own loss, note its warnings, and return the sums of its terms.
+
+        Collective if the model has such a loss.
+        """
+        module = self.flat.module
+        if not hasattr(module, "per_sample_loss"):
+            return TrainingTerms([], self.device)
+        batch = self.config.batch
+        share = max(batch.batch_global // self.comm.size, 1)
+        pass_size = min(batch.micro_for(self.comm.size) or share, share)
+        self.flat.train()
+        probe = probe_loss(module, self.data, pass_size, is_split=pass_size < batch.largest)
+        self.warnings += probe.warnings
+        return TrainingTerms(self.comm.broadcast_json(probe.term_names), self.device)
 
     def _fingerprint_data(self) -> str:
         """Return the hashes of the data files, which every checkpoint stores. Collective."""
@@ -301,6 +348,7 @@ class TrainingContext:
             len(train), config.seed, rank, size, shards, self.replicas.replica_ranks
         )
         sampler.never_single = self._batchnorm_rejects_single_sample(train, training=True)
+        sampler.drops_last = config.data.drop_last
         if config.train.steps:
             clock.total_samples = sampler.samples_in_next_steps(
                 config.train.steps, config.batch.batch_global

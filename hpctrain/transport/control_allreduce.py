@@ -66,6 +66,12 @@ class SummedStepStats:
     """Sum of b |g|² over those micro-batches."""
     steps_profiled: float = 0.0
     """Number of steps so far whose timings the profiler has distorted."""
+    terms: tuple[float, ...] = ()
+    """The sum and the weight of each further term of this step's loss; empty counts as zeros."""
+
+
+_N_SUMS = len(fields(SummedStepStats)) - 1
+"""The number of values in `SummedStepStats` before its `terms`."""
 
 
 @dataclass
@@ -100,11 +106,12 @@ class StepStatsAllreduce:
 
     Args:
         comm: A communicator that nothing else uses.
+        n_terms: The number of further terms of the loss.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, n_terms: int = 0) -> None:
         self._comm = comm
-        self._sums = np.zeros(len(fields(SummedStepStats)), dtype=np.float64)
+        self._sums = np.zeros(_N_SUMS + 2 * n_terms, dtype=np.float64)
         self._maxima = np.zeros(_N_MAXIMA, dtype=np.float64)
         self._handles: dict[str, AsyncOpHandle] = {}
 
@@ -118,7 +125,9 @@ class StepStatsAllreduce:
 
     def start_sum_allreduce(self, sums: SummedStepStats) -> None:
         """Start a non-blocking all-reduce that sums losses, counts and timings. Collective."""
-        self._sums[:] = list(vars(sums).values())
+        *values, terms = vars(sums).values()
+        self._sums[:_N_SUMS] = values
+        self._sums[_N_SUMS:] = terms or 0.0
         self._handles["sums"] = self._comm.iallreduce(self._sums)
 
     def start_max_allreduce(self, maxima: MaxReducedFlags) -> None:
@@ -151,7 +160,8 @@ class StepStatsAllreduce:
         if "sums" not in self._handles:
             return None
         self._handles.pop("sums").wait()
-        return SummedStepStats(*self._sums.tolist())
+        values = self._sums.tolist()
+        return SummedStepStats(*values[:_N_SUMS], tuple(values[_N_SUMS:]))  # type: ignore[call-arg]
 
     def wait_max_allreduce(self) -> MaxReducedFlags | None:
         """Wait for the all-reduce of the stop and checkpoint flags, and return their maxima.
@@ -196,12 +206,13 @@ class LockstepStatsAllreduce:
 
     Args:
         comm: A communicator that nothing else uses.
+        n_terms: The number of further terms of the loss.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, n_terms: int = 0) -> None:
         self._comm = comm
         self._flags_message = StepStatsAllreduce(comm)
-        self._message = np.zeros(len(fields(SummedStepStats)) + 2, dtype=np.float64)
+        self._message = np.zeros(_N_SUMS + 2 * n_terms + 2, dtype=np.float64)
         self._handle: AsyncOpHandle | None = None
         self._own_flags = MaxReducedFlags()
         self._max_flags = MaxReducedFlags()
@@ -210,7 +221,8 @@ class LockstepStatsAllreduce:
         """Start the all-reduce of this rank's values, without blocking. Collective."""
         seconds = flags.seconds if self._comm.rank == 0 else 0.0
         flags = replace(flags, seconds=0.0)
-        self._message[:] = [*vars(sums).values(), seconds, flags != self._own_flags]
+        *values, terms = vars(sums).values()
+        self._message[:] = [*values, *terms, seconds, flags != self._own_flags]
         self._own_flags = flags
         self._handle = self._comm.iallreduce(self._message)
 
@@ -223,4 +235,5 @@ class LockstepStatsAllreduce:
         if n_changed:
             self._flags_message.start_max_allreduce(self._own_flags)
             self._max_flags = self._flags_message.wait_max_allreduce() or self._max_flags
-        return SummedStepStats(*sums), replace(self._max_flags, seconds=seconds)
+        stats = SummedStepStats(*sums[:_N_SUMS], tuple(sums[_N_SUMS:]))  # type: ignore[call-arg]
+        return stats, replace(self._max_flags, seconds=seconds)

@@ -16,7 +16,8 @@ from hpctrain.config.run_config import Run
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.hugging_face import set_class_names
-from hpctrain.models.output_probe import OutputProbe, preserve_generators
+from hpctrain.models.module_snapshot import preserve_generators
+from hpctrain.models.output_probe import OutputProbe
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.data_description import DataDescription, read_data_description

@@ -58,6 +58,7 @@ def render_html_report(
     """
     runs = list(histories)
     unit, n_bytes = choose_size_unit(1e9 * max(_x_axis_max(run, "gigabytes") for run in runs))
+    runs = [run.with_traffic_between_nodes() for run in runs]
     title = runs[0].name if len(runs) == 1 else f"{len(runs)} runs"
     now = datetime.datetime.now().astimezone().strftime("%Y-%m-%d %H:%M %Z")
     custom = _list_custom_metrics(runs, by)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 import shutil
 import textwrap
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from math import isfinite, nan
+
+import numpy as np
 
 from hpctrain.analysis.report.config_diff import differing_config_keys, format_setting
 from hpctrain.analysis.report.run_history import (
@@ -71,7 +73,7 @@ def build_comparison_table(
 ) -> tuple[list[str], list[list[str]]]:
     """Build a table that compares training runs, and return its headings and one row per run.
 
-    A row has the run's name, best metrics, totals and the settings that differ.
+    A row has the run's name, last and best metrics, totals and the settings that differ.
 
     With several runs, it adds each one's cost to reach the best value that all reached. Pure.
 
@@ -121,16 +123,36 @@ def _run_totals_columns(histories: Sequence[RunHistory]) -> TableColumns:
     last = [history.totals for history in histories]
     rates = [totals["samples_per_s"] for totals in last]
     return {
-        "steps": [format_number(total["step"]) for total in last],
-        "samples": [format_number(total["samples"]) for total in last],
         "training": [format_duration(total["seconds"]) for total in last],
+        "waiting": [_format_waiting_share(total) for total in last],
+        "steps": [format_number(total["step"]) for total in last],
+        "between nodes": [format_bytes(total["bytes_sent_inter"]) for total in last],
+        "inside nodes": [format_bytes(total["bytes_sent_intra"]) for total in last],
+        "samples": [format_number(total["samples"]) for total in last],
         "samples/s": [format_number(round(rate)) if isfinite(rate) else UNKNOWN for rate in rates],
-        "sent": [format_bytes(1e9 * total["gigabytes"]) for total in last],
     }
 
 
+def _format_waiting_share(totals: Mapping[str, float]) -> str:
+    """Format the share of the steps' time that went to exchanging gradients and synchronizing."""
+    waits_s = [totals[name] for name in ("exchange_s", "sync_s") if isfinite(totals[name])]
+    if not waits_s or not totals["seconds"] > 0:
+        return UNKNOWN
+    return f"{100 * sum(waits_s) / totals['seconds']:.0f} %"
+
+
+def _falls_with_loss(histories: Sequence[RunHistory], name: str) -> bool:
+    """Return True if a validation metric mostly moves with the loss, as an error does."""
+    agreement = 0.0
+    for history in histories:
+        if {name, "loss"} <= history.evaluations.keys():
+            changes = np.diff(history.evaluations[name]) * np.diff(history.evaluations["loss"])
+            agreement += np.nansum(np.sign(changes))
+    return agreement > 0
+
+
 def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
-    """Return table columns with each run's best validation metrics and last user-defined ones."""
+    """Return table columns with each run's last and best validation metrics, and its own ones."""
     metrics = list(dict.fromkeys(name for history in histories for name in history.metrics))
     # The metrics whose better direction is known; a leading "-" means that lower is better.
     ranked = ["-loss", "-rmse", "accuracy", *(h.best_checkpoint_metric for h in histories)]
@@ -138,7 +160,12 @@ def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
     for name in metrics:
         smallest = f"-{name}" in ranked or (lower_is_better(name) and name not in ranked)
         is_direction_known = smallest or name in ranked
-        head = f"best {name}" if is_direction_known else f"highest {name}"
+        head = f"best {name}"
+        if not is_direction_known:
+            smallest = _falls_with_loss(histories, name)
+            head = f"lowest {name}" if smallest else f"highest {name}"
+        last = [last_finite(h.evaluations.get(name, np.empty(0))) for h in histories]
+        columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
         bests = (history.best_metric_value(name, smallest=smallest) for history in histories)
         columns[head] = [format_metric_value(name, value) for value in bests]
     if not metrics:  # only without validation metrics
@@ -148,19 +175,20 @@ def _best_metric_columns(histories: Sequence[RunHistory]) -> TableColumns:
                 columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
     for name in dict.fromkeys(name for history in histories for name in history.recorded):
         last = [last_finite(h.recorded[name][1]) if name in h.recorded else nan for h in histories]
-        columns[f"last {name}"] = [format_metric_value(name, value) for value in last]
+        head = f"last training {name}" if name in metrics else f"last {name}"
+        columns[head] = [format_metric_value(name, value) for value in last]
     return columns
 
 
 def _cost_columns(histories: Sequence[RunHistory], metric: str, target: float) -> TableColumns:
     """Return table columns with the steps, time and bytes each run took to reach a metric value."""
     name = metric.removeprefix("-")
-    costs = [history.cost_to_reach(metric, target) or {} for history in histories]
+    costs = [h.with_traffic_between_nodes().cost_to_reach(metric, target) or {} for h in histories]
     to = f"to {name} {format_metric_value(name, target)}"
     return {
         f"steps {to}": [format_number(cost.get("step", nan)) for cost in costs],
         f"time {to}": [format_duration(cost.get("seconds", nan)) for cost in costs],
-        f"sent {to}": [format_bytes(1e9 * cost.get("gigabytes", nan)) for cost in costs],
+        f"between nodes {to}": [format_bytes(1e9 * cost.get("gigabytes", nan)) for cost in costs],
     }
 
 

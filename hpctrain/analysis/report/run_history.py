@@ -25,7 +25,12 @@ from hpctrain.runs.find_runs import suggest_nearby_runs, unique_run_names
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, Line, read_jsonl
 from hpctrain.runs.metrics.run_totals import SUMMED_FIELDS
 
-AXES = {"step": "steps", "samples": "samples", "seconds": "seconds", "gigabytes": "GB sent"}
+AXES = {
+    "step": "steps",
+    "samples": "samples",
+    "seconds": "seconds",
+    "gigabytes": "GB between nodes",
+}
 """The columns that can serve as a chart's x axis, with their labels."""
 POSITION_COLUMNS = (*AXES, "epoch")
 """The columns that locate an evaluation within a run."""
@@ -78,6 +83,17 @@ class RunHistory:
     def metrics(self) -> list[str]:
         """The names of the run's validation metrics."""
         return [name for name in self.evaluations if name not in POSITION_COLUMNS]
+
+    def with_traffic_between_nodes(self) -> RunHistory:
+        """Return this history with "gigabytes" counting only the bytes between nodes.
+
+        Only those are compressed, and the dense sums inside the nodes would hide the saving.
+        """
+        steps = self.steps
+        evaluations = dict(self.evaluations)
+        if len(steps["step"]):
+            evaluations["gigabytes"] = np.interp(evaluations["step"], steps["step"], steps["inter"])
+        return replace(self, steps=steps | {"gigabytes": steps["inter"]}, evaluations=evaluations)
 
     def training_curves(self) -> Columns:
         """Return the training loss and accuracy, with their positions on the `AXES`.

@@ -149,6 +149,7 @@ class LoopExchange:
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
         self._finds_tables = True
+        self._finds_rare_inputs = True
         """False if the run began without that part of the rule for Adam."""
         self._may_use_adam_rule = not config.exact
         """Whether top-k may correct Adam's momentum for the gradient entries that it delays.
@@ -278,6 +279,8 @@ class LoopExchange:
             self._may_use_adam_rule = self.exchange.adam_rule is not None
             if self.exchange.adam_rule and not self._finds_tables:
                 self.exchange.adam_rule.table_finder = None
+            if self.exchange.adam_rule and (finder := self.exchange.adam_rule.table_finder):
+                finder.finds_rare_inputs = self._finds_rare_inputs
             rank_in_job = self._scopes.rank if self._scopes else self.comm.rank
             self._checks_momentum = rank_in_job == 0
             decay = describe_coupled_decay(self.exchange, self._update_hooks.given)
@@ -450,5 +453,7 @@ class LoopExchange:
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self.exchange.adam_rule is not None
-        self._finds_tables = read_kept_settings(state.counters).finds_tables
+        kept = read_kept_settings(state.counters)
+        self._finds_tables = kept.finds_tables
+        self._finds_rare_inputs = kept.finds_rare_inputs
         self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

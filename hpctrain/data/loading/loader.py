@@ -229,6 +229,10 @@ class PrefetchingLoader:
         """
         self._sampler.check_no_batch_of_one(batch_global)
 
+    def skip_incomplete_batch(self, batch_global: int, samples_left: int | None) -> int:
+        """Skip the next batch if it has fewer than `batch_global` samples, and return how many."""
+        return self._sampler.skip_incomplete_batch(batch_global, samples_left)
+
     def next_batch(self, batch_global: int, samples_left: int | None = None) -> RankBatch:
         """Return this rank's batch for the next step, blocking until it is ready.
 

@@ -10,9 +10,10 @@ ends in `_R` has one entry per rank.
 
 Above `MAX_SHUFFLED` samples, the entries of the iid permutation are computed when they are needed.
 
-The last batch of an epoch is short, never padded, and no batch spans two epochs. Under iid the
-sequence does not depend on the number of ranks. Under shards a rank that has used up its own part
-waits for the others: the true size of such a batch is smaller, and every rank can compute it.
+The last batch of an epoch is short or skipped, never padded, and no batch spans two epochs. Under
+iid the sequence does not depend on the number of ranks. Under shards a rank that has used up its
+own part waits for the others: the true size of such a batch is smaller, and every rank can compute
+it.
 
 Batch normalization cannot take a single sample. With `never_single` a rank gets none or at least
 two. Steps in which that holds anyway are what they are without it; in the others
@@ -133,6 +134,8 @@ class GlobalBatchSampler:
         """True if no rank may get exactly one sample in a step. A run limited by `samples_left`
         then takes a few more samples if it would end with a single one.
         """
+        self.drops_last = False
+        """True if the caller skips incomplete batches with `skip_incomplete_batch`; iid only."""
         self._seed = seed
         self._rank = rank
         self._size = size
@@ -175,6 +178,22 @@ class GlobalBatchSampler:
         indices = self.indices_for_this_rank(step)
         self.position = step.after
         return indices
+
+    def skip_incomplete_batch(self, batch_global: int, samples_left: int | None) -> int:
+        """Pass the rest of the epoch or the run if it does not fill a batch; return its size.
+
+        The first batch of an epoch is never skipped for the epoch's end, and that of the run never
+        at all, or a large batch would leave nothing to train on.
+        """
+        at = self.position
+        rest = self.n_samples - at.cursor
+        skipped = rest if at.cursor and rest < batch_global else 0
+        if samples_left is not None and samples_left < min(batch_global, rest + 1):
+            is_whole_epoch = samples_left == self.n_samples
+            skipped = 0 if at == SamplerPosition() or is_whole_epoch else samples_left
+        epochs, cursor = divmod(at.cursor + skipped, self.n_samples)
+        self.position = SamplerPosition(at.epoch + epochs, cursor)
+        return skipped
 
     def compute_batch_range(
         self, at: SamplerPosition, batch_global: int, samples_left: int | None = None
@@ -221,6 +240,8 @@ class GlobalBatchSampler:
         if self.never_single:
             batch_global = max(batch_global, 2)
         stop = min(start + batch_global, end)
+        if self.drops_last and stop - start == batch_global:
+            return start, stop
 
         leaves_too_few = 0 < end - stop < self.min_last_batch
         has_enough_for_two_batches = end - start >= 2 * self.min_last_batch
@@ -312,6 +333,15 @@ class GlobalBatchSampler:
 
         Batches are short at the end of an epoch or of a shard.
         """
+        if self.drops_last:  # the skipped samples count too
+            rest = self.n_samples - self.position.cursor
+            later_steps = steps - rest // batch_global
+            if later_steps <= 0:
+                return steps * batch_global
+            if batch_global > self.n_samples:
+                return rest % self.n_samples + steps * self.n_samples
+            epochs, extra_steps = divmod(later_steps - 1, self.n_samples // batch_global)
+            return rest + epochs * self.n_samples + (extra_steps + 1) * batch_global
         if self.never_single:
             # Samples move between neighboring batches to avoid a batch of one, so the batch sizes
             # must be computed step by step.

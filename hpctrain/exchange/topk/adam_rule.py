@@ -4,7 +4,8 @@ This rule is hpctrain's own. With s the summed sparse gradient that all nodes re
 
 1. Every selection ranks |residual_ij| / sqrt(R_i C_j / mean(R)), much as Adam will weigh it. R and
    C are running means of s² over a matrix's rows and columns, as in Adafactor (Shazeer, Stern 2018,
-   arXiv 1804.04235). All nodes know them without a message. In a lookup table, R has a floor.
+   arXiv 1804.04235). All nodes know them without a message. In a lookup table, R or C has a
+   floor.
 2. An element that stayed in the residual is a sum of old gradients, of which momentum would
    already have applied a share q (`_overdue_shares`). To catch up, q s is added to Adam's first
    moment for one step.
@@ -28,7 +29,7 @@ from hpctrain.compress.kernel_threads import map_over_items
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_vector import SparseVector
-from hpctrain.exchange.topk.lookup_tables import LookupTableFinder
+from hpctrain.exchange.topk.lookup_tables import COLUMNS, ROWS, LookupTableFinder
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.params.dtensor import local_shard
 from hpctrain.params.flat import FlatModel
@@ -86,7 +87,8 @@ class AdamRule:
     Attributes:
         squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
             a rollback needs only the old one.
-        tables: The positions of the lookup tables, which take effect with the next `set_squares`.
+        tables: `ROWS` or `COLUMNS` by the position of each lookup table. They take effect with the
+            next `set_squares`.
         table_finder: None if the run treats tables like other matrices.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
     """
@@ -111,7 +113,7 @@ class AdamRule:
         self._matrices_4M = np.array(table, np.int64).T.copy()
         self._factors_F = flat.grads_P.new_empty(n_factors)
         self._received: dict[int, _Received] = {}
-        self.tables: Sequence[int] = ()
+        self.tables: Mapping[int, int] = {}
         self.table_finder: LookupTableFinder | None = LookupTableFinder(flat, positions)
         self.loss_scale = 1.0
         self.set_squares(torch.zeros_like(self._factors_F))
@@ -133,8 +135,12 @@ class AdamRule:
         for position, matrix in self._matrices.items():
             rows_R = floored_F[matrix.rows]
             rows_R /= rows_R.mean()
-            if position in self.tables:
+            kind = self.tables.get(position)
+            if kind == ROWS:
                 rows_R.clamp_(min=_TABLE_FLOOR)
+            elif kind == COLUMNS:
+                columns_C = floored_F[matrix.columns]
+                columns_C.clamp_(min=_TABLE_FLOOR * columns_C.mean())
         torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
 
     def _has_starved_tables(self) -> bool:
@@ -146,7 +152,8 @@ class AdamRule:
         for position, matrix in self._matrices.items():
             size = matrix.height * matrix.width
             total += size
-            if position in self.tables and self._density * matrix.width < _MIN_SENT_PER_ROW:
+            per_input = matrix.height if self.tables.get(position) == COLUMNS else matrix.width
+            if position in self.tables and self._density * per_input < _MIN_SENT_PER_ROW:
                 starved += size
         return starved >= _MIN_STARVED_SHARE * total
 

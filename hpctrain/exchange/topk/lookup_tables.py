@@ -1,7 +1,9 @@
-"""Recognizes lookup tables, such as embeddings, by the rows that their gradients leave untouched.
+"""Recognizes lookup tables, such as embeddings, by the weights that a batch leaves untouched.
 
-A module's class cannot tell: a plain parameter may be indexed, and an `nn.Embedding` may also serve
-as the output layer, which gives every row a gradient.
+A module's class cannot tell: a plain parameter may be indexed, an `nn.Embedding` may also serve as
+the output layer, which gives every row a gradient, and a linear layer may get one-hot inputs. The
+weights of an input that is absent from a batch get no gradient, or only that of a penalty, which
+is the same on all ranks.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 
 from hpctrain.params.flat import FlatModel
@@ -16,48 +19,98 @@ from hpctrain.transport.communicator import Communicator
 
 OBSERVED_STEPS = (0, 10, 100)
 """The later steps find a table whose first gradient is zero, as behind a head of zeros."""
-_MIN_UNTOUCHED_SHARE = 0.1
-"""A padded vocabulary has fewer untouched rows than this."""
+ROWS = 1
+COLUMNS = 2
+"""Where a table has the weights of one input. Checkpoints store these numbers."""
+_MIN_UNTOUCHED_ROWS = 0.1
+"""A padded vocabulary has a smaller share of untouched rows than this."""
+_MIN_UNTOUCHED_COLUMNS = 0.8
+"""The inactive units before a linear layer leave a smaller share of its columns untouched."""
+_ROUNDING = 1e-5
+_MIN_ELEMENTS_OF_DIRECTION = 8
 
 
 class LookupTableFinder:
-    """Counts the zero rows of this rank's gradients, for the compressed parameters `positions`."""
+    """Looks for untouched rows and columns in the gradients of the parameters `positions`."""
 
     def __init__(self, flat: FlatModel, positions: Sequence[int]) -> None:
+        self.finds_rare_inputs = True
+        """False if only rows count, and only those whose gradient is zero."""
         self._flat = flat
         # The zero rows of a linear layer belong to inactive units.
         layers = (module for module in flat.module.modules() if isinstance(module, nn.Linear))
         linear = {parameter for layer in layers for parameter in layer.parameters()}
-        self._untouched_shares: dict[int, Tensor | float] = {
-            position: 1.0
-            for position in positions
-            if len(flat.shapes[position]) == 2 and flat.parameters[position] not in linear
-        }
+        self._directions: dict[tuple[int, int], Tensor] = {}
+        """A number for the gradient's direction in each row or column; NaN where it is zero."""
+        for position in positions:
+            shape = flat.shapes[position]
+            if len(shape) == 2:
+                kinds = (COLUMNS,) if flat.parameters[position] in linear else (COLUMNS, ROWS)
+                for kind in kinds:
+                    length = shape[0] if kind == ROWS else shape[1]
+                    self._directions[position, kind] = flat.grads_P.new_full((length,), torch.nan)
 
     def observe(self, positions: Sequence[int], borrowed: Mapping[int, Tensor]) -> None:
         """Look at gradients that are complete, but not summed yet. Local.
 
         `borrowed` holds those that lie in DDP's buckets.
         """
-        for position in self._untouched_shares.keys() & set(positions):
+        for position, kind in self._directions:
+            if position not in positions:
+                continue
             gradient_N = borrowed.get(position)
             if gradient_N is None:
                 region = self._flat.slices[position]
                 ((_, gradient_N),) = self._flat.gradient_parts(region.start, region.stop)
-            is_touched_R = gradient_N.view(self._flat.shapes[position][0], -1).any(1)
-            self._untouched_shares[position] = 1 - is_touched_R.float().mean()
+            gradient_RC = gradient_N.view(self._flat.shapes[position][0], -1)
+            axis = 1 if kind == ROWS else 0
+            self._directions[position, kind] = _describe_directions(gradient_RC, axis)
 
-    def find(self, comm: Communicator, known: Sequence[int]) -> list[int]:
-        """Return the positions of the tables, given those that were `known` before. Collective."""
-        if not self._untouched_shares:
-            return []
-        shares_M = np.array([float(share) for share in self._untouched_shares.values()])
+    def find(self, comm: Communicator, known: Mapping[int, int]) -> dict[int, int]:
+        """Return `ROWS` or `COLUMNS` for each table, given those `known` before. Collective."""
+        keys = [key for key in self._directions if self.finds_rare_inputs or key[1] == ROWS]
+        if not keys:
+            return {}
+        own_F = torch.cat([self._directions[key].float() for key in keys]).cpu().numpy()
+        first_F = own_F.copy()
+        if self.finds_rare_inputs:
+            comm.broadcast(first_F, 0)
+        cuts = np.cumsum([len(self._directions[key]) for key in keys])[:-1]
+        parts = zip(keys, np.split(own_F, cuts), np.split(first_F, cuts), strict=True)
+        shares_M = np.array([_find_untouched_share(own, first) for _, own, first in parts])
+        if self.finds_rare_inputs and comm.rank == 0 and comm.size > 1:
+            shares_M[shares_M == 0] = 1  # it cannot see a penalty, and so has no vote
         has_gradient_M = shares_M < 1
         sums_2M = np.stack([shares_M * has_gradient_M, has_gradient_M])
         comm.allreduce(sums_2M.reshape(-1))
-        tables = []
-        for position, (total, n_ranks) in zip(self._untouched_shares, sums_2M.T, strict=True):
-            is_table = total > _MIN_UNTOUCHED_SHARE * n_ranks if n_ranks else position in known
+
+        tables = {}
+        for (position, kind), (total, n_ranks) in zip(keys, sums_2M.T, strict=True):
+            least = _MIN_UNTOUCHED_ROWS if kind == ROWS else _MIN_UNTOUCHED_COLUMNS
+            is_table = total > least * n_ranks if n_ranks else known.get(position) == kind
             if is_table:
-                tables.append(position)
+                tables[position] = kind
         return tables
+
+
+def _describe_directions(gradient_RC: Tensor, axis: int) -> Tensor:
+    """Return a number for each row or column that other samples would change; NaN if it is zero."""
+    total_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
+    if gradient_RC.shape[axis] >= _MIN_ELEMENTS_OF_DIRECTION:
+        # This ratio does not depend on the rank's share of the batch.
+        directions_L = total_L / torch.linalg.vector_norm(gradient_RC, torch.inf, axis)
+    else:
+        directions_L = total_L.where(total_L > 0, torch.nan)
+    # A gradient that has overflowed counts as none.
+    result_L: Tensor = directions_L.where(total_L.isfinite().all(), torch.nan)
+    return result_L
+
+
+def _find_untouched_share(own_L: np.ndarray, first_L: np.ndarray) -> float:
+    """Return the share of directions that are zero, or else of those that equal rank 0's."""
+    is_zero_L = np.isnan(own_L)
+    is_shared_L = np.isclose(own_L, first_L, rtol=_ROUNDING, atol=0.0)
+    # All are equal on rank 0 itself, and on a rank that has the same samples.
+    if (is_zero_L | is_shared_L).all():
+        return float(is_zero_L.mean())
+    return float((is_zero_L | is_shared_L).mean())

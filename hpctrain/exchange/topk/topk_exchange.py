@@ -167,7 +167,7 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
-        self._rollback_rule: tuple[torch.Tensor, Sequence[int]] | None = None
+        self._rollback_rule: tuple[torch.Tensor, Mapping[int, int]] | None = None
         """Likewise the running means and the lookup tables of `adam_rule`."""
         selects_on_cpu = self._senders.count > 1 and context.on_host
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
@@ -425,9 +425,10 @@ class TopkExchange(Exchange):
             squares_F, tables = self._rollback_rule or present
             if self.adam_rule.table_finder:
                 counters["finds_tables"] = True
+                counters["finds_rare_inputs"] = self.adam_rule.table_finder.finds_rare_inputs
                 # A tensor, because FSDP shards and replicas may find different tables.
-                is_table = np.isin(np.arange(len(self._flat.names)), tables)
-                tensors["is_table"] = Placed(torch.from_numpy(is_table.astype(np.float32)))
+                kinds = [tables.get(position, 0) for position in range(len(self._flat.names))]
+                tensors["is_table"] = Placed(torch.tensor(kinds, dtype=torch.float32))
             tensors["mean_squares"] = Placed(squares_F)
         return State(tensors, counters | self._routing.counters)
 
@@ -469,8 +470,11 @@ class TopkExchange(Exchange):
         if self.adam_rule:
             if not kept.finds_tables:
                 self.adam_rule.table_finder = None
+            elif self.adam_rule.table_finder:
+                self.adam_rule.table_finder.finds_rare_inputs = kept.finds_rare_inputs
             if is_table := state.tensors.get("is_table"):
-                self.adam_rule.tables = is_table.tensor.nonzero().flatten().tolist()
+                kinds = enumerate(is_table.tensor.int().tolist())
+                self.adam_rule.tables = {position: kind for position, kind in kinds if kind}
             squares_F = torch.zeros_like(self.adam_rule.squares_F)
             saved = state.tensors.get("mean_squares")
             # The running means restart from zero if the compressed matrices have changed, which

@@ -22,7 +22,10 @@ _COMMON_FIELDS = {
     "time_s": ("s", "Unix time at which the line was written"),
     "attempt": ("", "the attempt (launch) of the run that wrote this line, counted from 1"),
     "step": ("steps", "optimizer steps completed"),
-    "samples": ("samples", "training samples processed by all ranks"),
+    "samples": (
+        "samples",
+        "training samples processed by all ranks, or skipped by `data.drop_last`",
+    ),
     "epoch": ("epochs", "epochs completed, including the fraction of the current epoch"),
     "format": ("", "format version of this line, from 1; absent in files of release 0.1.0"),
 }
@@ -115,7 +118,8 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "measure_every": ("steps", "interval between two measurements of the gradient noise"),
         "metrics": (
             "",
-            "custom metrics passed to `record`, by name, averaged since the previous line",
+            "custom metrics passed to `record`, by name, averaged since the previous line. In a "
+            "configured run, the other entries of `per_sample_loss`, averaged like `loss`",
         ),
     },
     "eval": {
@@ -140,8 +144,9 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
         "leader_accuracy": ("", "validation accuracy of the leader replica"),
         "metrics": (
             "",
-            "custom metrics that the `evaluate.metrics` function returned, by name. Array files "
-            "add `rmse_NAME` for each target variable, and forecasts also `persistence_rmse_NAME`",
+            "custom metrics that `evaluate.metrics` or `per_sample_loss` returned, by name. Array "
+            "files add `rmse_NAME` for each target variable, and forecasts also "
+            "`persistence_rmse_NAME`",
         ),
         "best": ("", "best value of `evaluate.keep_best` so far"),
         "best_step": ("steps", "the step at which the value in `best` was reached"),

@@ -106,6 +106,8 @@ class RunLogger:
         self._pending_config = ""
         """A resumed run's configuration text, until the run has taken a step with it."""
         self._changed_settings: Sequence[str] = ()
+        self.name_terms: Callable[[Sequence[float]], Mapping[str, float]] = lambda _: {}
+        """Returns the means of the loss's further terms by name, given their all-reduced sums."""
 
     @property
     def folder(self) -> Path | None:
@@ -223,6 +225,7 @@ class RunLogger:
                 clock,
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
+                metrics=self.name_terms(sums.terms) or None,
                 loss_from_step=from_step,
                 loss_to_step=to_step,
                 **self._step_fields,

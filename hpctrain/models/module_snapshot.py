@@ -1,0 +1,128 @@
+"""Undoes what a trial pass changes in a model: its attributes, tensors and random generators."""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from hpctrain.data.shared_rng import GLOBAL_RNGS
+
+_MAX_COPIED_BYTES = 256 << 20
+"""Buffers are always copied, and other tensors up to this total, so that large weights are not."""
+_MAX_SEARCHED_ITEMS = 1000
+"""A longer list or dictionary is taken for a table, whose items do not change."""
+
+
+@contextmanager
+def preserve_generators() -> Iterator[None]:
+    """Restore the global generators of Python, NumPy and torch after the block."""
+    state = GLOBAL_RNGS.state()
+    gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
+    gpu_states = [torch.cuda.get_rng_state(gpu) for gpu in gpus]
+    try:
+        yield
+    finally:
+        GLOBAL_RNGS.load_state(state)
+        for gpu, gpu_state in zip(gpus, gpu_states, strict=True):
+            torch.cuda.set_rng_state(gpu_state, gpu)
+
+
+@contextmanager
+def preserve_module(module: nn.Module) -> Iterator[None]:
+    """Restore the generators, and everything that a module holds, after the block. Local."""
+    snapshot = _Snapshot(module)
+    try:
+        with preserve_generators():
+            yield
+    finally:
+        for restore in snapshot.restorers:
+            restore()
+
+
+class _Snapshot:
+    """The state of a module, of the containers in its attributes, and of its helper objects."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self.restorers: list[Callable[[], object]] = []
+        self._seen: set[int] = set()
+        self._buffers = {id(buffer) for buffer in module.buffers()}
+        self._copied_bytes = 0
+        # Other files' objects, such as a logger, may be in use by other threads.
+        self._own_file = type(module).__module__
+        self._add(module)
+        for value in list(getattr(sys.modules.get(self._own_file), "__dict__", {}).values()):
+            self._add_generator(value)
+
+    def _add(self, value: Any) -> None:
+        if id(value) in self._seen:
+            return
+        self._seen.add(id(value))
+        is_helper = type(value).__module__ == self._own_file and hasattr(value, "__dict__")
+        if isinstance(value, Tensor):
+            self._add_tensor(value)
+        elif isinstance(value, dict | list | set | deque | tuple):
+            items = list(value.items() if isinstance(value, dict) else value)
+            if not isinstance(value, tuple):
+                self.restorers.append(partial(_restore_items, value, items))
+            if len(items) <= _MAX_SEARCHED_ITEMS:
+                for item in value.values() if isinstance(value, dict) else items:
+                    self._add(item)
+        elif isinstance(value, nn.Module | SimpleNamespace) or is_helper:
+            self._add(vars(value))
+        else:
+            self._add_generator(value)
+        if isinstance(value, nn.Module):  # a long list of layers is not searched above
+            for part in (*value.children(), *value.buffers(recurse=False)):
+                self._add(part)
+
+    def _add_tensor(self, tensor: Tensor) -> None:
+        if tensor.layout != torch.strided or tensor.is_meta or nn.parameter.is_lazy(tensor):
+            return
+        values = None
+        if id(tensor) in self._buffers:
+            values = tensor.detach().clone()
+        elif self._copied_bytes + tensor.nbytes <= _MAX_COPIED_BYTES:
+            self._copied_bytes += tensor.nbytes
+            values = tensor.detach().clone()
+        self.restorers.append(partial(_restore_tensor, tensor, tensor.data, values))
+
+    def _add_generator(self, value: Any) -> None:
+        if isinstance(value, torch.Generator | np.random.RandomState):
+            self.restorers.append(partial(value.set_state, value.get_state()))  # type: ignore[arg-type]
+        elif isinstance(value, np.random.Generator):
+            bits = value.bit_generator
+            self.restorers.append(partial(setattr, bits, "state", bits.state))
+        elif type(value) is random.Random:
+            self.restorers.append(partial(value.setstate, value.getstate()))
+
+
+def _restore_items(container: Any, items: list[Any]) -> None:
+    """Give a container its earlier items. One that has not changed may refuse to be written."""
+    if isinstance(container, dict):
+        saved = dict(items)
+        for key in container.keys() - saved.keys():
+            del container[key]
+        for key, value in items:
+            if key not in container or container[key] is not value:
+                container[key] = value
+    elif list(map(id, container)) != list(map(id, items)):
+        container.clear()
+        (container.update if isinstance(container, set) else container.extend)(items)
+
+
+def _restore_tensor(tensor: Tensor, memory: Tensor, values: Tensor | None) -> None:
+    if (tensor.data_ptr(), tensor.shape) != (memory.data_ptr(), memory.shape):
+        tensor.data = memory
+    # Write back only changed values, because a tensor made by `expand` cannot be written.
+    if values is not None and not (memory.eq(values) | memory.isnan() & values.isnan()).all():
+        memory.copy_(values)
