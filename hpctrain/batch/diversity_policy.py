@@ -12,9 +12,9 @@ one that needs at most 1 + delta times as many samples as B0, because it solves
 
 Three limits keep one estimate from deciding a run:
 
-- A decision grows the batch by at most a tenth. While B_S falls fast, even its lower confidence
-  bound is often too high, because it rests on earlier steps.
-- The batch shrinks, but not below B0, if even the upper confidence bound of B_S does not permit it.
+- A decision grows the batch by at most an eighth. While B_S falls fast, even its lower
+  confidence bound is often too high, because it rests on earlier steps.
+- The batch shrinks to what the upper confidence bound permits, once it exceeds that by half.
 - While B_S is below a quarter of B0, the batch stays at B0. A larger one would save under 5 % of
   the steps.
 
@@ -42,7 +42,9 @@ from hpctrain.state import State
 if TYPE_CHECKING:
     from hpctrain.batch.config import Diversity
 
-_MAX_GROWTH = 1.1
+_MAX_GROWTH = 1.125
+_TOLERATED_EXCESS = 1.5
+"""The upper bound lags while B_S rises, so a batch that exceeds it a little need not shrink."""
 _MIN_USEFUL_DIVERSITY = 0.25
 """The least B_S, relative to the initial batch size, for which the batch grows."""
 
@@ -84,8 +86,9 @@ class DiversityPolicy(PeriodicBatchPolicy):
         batch = max(permitted, self.batch_size)
         if self._limits_growth:
             batch = min(batch, math.ceil(_MAX_GROWTH * self.batch_size))
-            if seen.noise.resolved:
-                batch = min(batch, self._permit(seen.noise.high))
+            most = self._permit(seen.noise.high) if seen.noise.resolved else batch
+            if self.batch_size > _TOLERATED_EXCESS * most:
+                batch = most
         batch = self._config.within(batch)
         if batch == self.batch_size:
             return self.keep_batch_size(reason, facts)

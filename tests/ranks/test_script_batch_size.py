@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 import time
+from dataclasses import replace
 from functools import cache
-from itertools import chain
+from itertools import chain, groupby
 from statistics import median
 
 import pytest
@@ -18,6 +19,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
 from hpctrain.batch import DiveBatch, Diversity, Fixed, Goodput, NormTest, Replay, Seesaw
+from hpctrain.batch.diversity_policy import DiversityPolicy
 from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense
@@ -175,6 +177,48 @@ def test_the_diversity_policy_resumes_bitwise(world, folder):
     assert plan_of(world, folder / "whole")[-1]["batch_global"] > 4 * world.size
 
 
+@pytest.mark.ranks(2)
+def test_a_scripts_loader_scheduler_and_resume_follow_a_shrinking_batch(world, folder, monkeypatch):
+    """The diversity is high for 12 updates, and then far below the initial batch of 8."""
+    choose = DiversityPolicy.choose_batch_size
+
+    def with_falling_diversity(policy, seen):
+        return choose(policy, replace(seen, noise=make_noise(1e4 if seen.step <= 12 else 1.1)))
+
+    def train(out, stop_at=None):
+        model = DistributedDataParallel(Net())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+        schedule = LambdaLR(optimizer, lambda batches: 1 - batches / 60)
+        loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
+        policy = Diversity(batch_max=64, check_every=1)
+        given = {"loader": loader, "schedule": schedule, "comm": world.duplicate()}
+        with hpctrain.track(model, optimizer, batch=policy, out=out, **given) as track:
+            for x, y in loader:
+                seen.append(x)
+                (model(x) - y).square().mean().backward()
+                if track.update_due():
+                    optimizer.step()
+                    optimizer.zero_grad()
+                    schedule.step()
+                if len(seen) == stop_at:
+                    ddp_scripts.request_stop(track)
+        assert schedule.last_epoch == 48
+        return vector(model)
+
+    monkeypatch.setattr(DiversityPolicy, "choose_batch_size", with_falling_diversity)
+    data, seen = dataset(384), []
+    whole = train(folder / "whole")
+    sizes = [line["batch_global"] for line in plan_of(world, folder / "whole")]
+    assert [size for size, _ in groupby(sizes)] == [8, 16, 24, 32, 8]
+    assert step_lines(world, folder / "whole")[-1]["lr"] == pytest.approx(0.02 * (1 - 47 / 60))
+
+    seen.clear()
+    with pytest.raises(SystemExit):
+        train(folder / "resumed", stop_at=15)
+    assert torch.equal(train(folder / "resumed"), whole)
+    assert torch.equal(torch.cat(seen), data.tensors[0][world.rank :: 2])
+
+
 @pytest.mark.ranks(1)
 @pytest.mark.parametrize("policy", [Diversity, Goodput])
 def test_the_diversity_policy_obeys_the_batch_bound_and_goodput_warns_above_it(
@@ -185,7 +229,9 @@ def test_the_diversity_policy_obeys_the_batch_bound_and_goodput_warns_above_it(
     monkeypatch.setattr(StepTimeEstimator, "step_times", make_times(5000.0))
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-    batch = policy(batch_max=64, micro_batch=4)
+    batch = policy(
+        batch_max=64, micro_batch=4, **({"check_every": 2} if policy is Diversity else {})
+    )
     with hpctrain.track(model, optimizer, batch=batch, out=folder) as track:
         for _ in track.steps(130):
             model(torch.ones(4, 12)).square().mean().backward()

@@ -53,6 +53,17 @@ def write(folder: Path, *, best: float = 0.9, lines: str = "") -> Path:
     return folder
 
 
+def test_the_table_keeps_the_traffic_between_nodes_apart(tmp_path):
+    folders = [write(tmp_path / name) for name in "ab"]
+    file = folders[1] / "metrics.jsonl"
+    file.write_text(file.read_text().replace('"bytes_sent_intra": 0', '"bytes_sent_intra": 9e6'))
+    heads, rows = build_comparison_table([load_run_history(folder) for folder in folders])
+    cells = dict(zip(heads, zip(*rows, strict=True), strict=True))
+    assert cells["between nodes"] == cells["between nodes to accuracy 90.00 %"] == ("40 MB",) * 2
+    assert cells["inside nodes"] == ("0 B", "360 MB")
+    assert cells["waiting"] == ("20 %",) * 2
+
+
 def test_cumulative_sums_follow_from_the_metrics(tmp_path):
     run = load_run_history(write(tmp_path / "a"))
     assert (run.steps["seconds"][-1], run.steps["gigabytes"][-1]) == pytest.approx((20.0, 0.04))
@@ -71,7 +82,9 @@ def test_runs_are_compared_at_the_best_metric_that_all_reached(tmp_path):
     ]
     assert best_metric_reached_by_all(runs, "accuracy") == pytest.approx(0.6)
     heads, (first, second) = build_comparison_table(runs)
-    assert heads[-3:] == [f"{axis} to accuracy 60.00 %" for axis in ("steps", "time", "sent")]
+    assert heads[-3:] == [
+        f"{axis} to accuracy 60.00 %" for axis in ("steps", "time", "between nodes")
+    ]
     assert first[-3:] == ["30", "15 s", "30 MB"]
     assert second[-3:] == ["40", "20 s", "40 MB"]
 
@@ -122,7 +135,7 @@ def test_a_custom_loop_is_reported_without_unknown_values(tmp_path):
     history = load_run_history(run)
     heads, (row,) = build_comparison_table([history])
     cells = dict(zip(heads, row, strict=True))
-    assert (cells["steps"], cells["samples"], cells["sent"]) == ("30", "-", "-")
+    assert (cells["steps"], cells["samples"], cells["between nodes"]) == ("30", "-", "-")
     assert (cells["last loss"], cells["last f1"]) == ("0.03333", "0.3")
     text = Elements(render_html_report([history], [""])).text
     for title in ("Training loss", "Recorded f1", "Recorded step"):
@@ -241,7 +254,7 @@ def test_the_page_shows_results_first_and_has_readable_chart_titles(tmp_path, ch
     for run, ranks in zip(runs, (1, 2), strict=True):
         run.settings[1] = {"ranks": ranks}
     heads, _ = build_comparison_table(runs)
-    assert (heads[:3], heads[-1]) == (["run", "best loss", "best accuracy"], "ranks")
+    assert (heads[:3], heads[-1]) == (["run", "last loss", "best loss"], "ranks")
     text = render_html_report(runs, ["", ""])
     assert text.index("best loss") < text.index("Settings that differ") < text.index(">ranks<")
     assert ">Replica that leads<" in text

@@ -11,27 +11,54 @@ from tests.support.batch_inputs import make_inputs, make_noise, restore_policy
 TABLE = Diversity(batch_global=128, batch_max=2048)
 
 
-def test_the_batch_follows_the_bound_and_never_shrinks():
-    policy = TABLE.build()
-    unresolved = make_noise(None, low=800.0)
-    estimates = [None, make_noise(400.0), make_noise(40.0), unresolved, make_noise(1e6)]
-    decisions = [
-        policy.decide(make_inputs(10 * check, noise=noise))
-        for check, noise in enumerate(estimates, start=1)
+def decide(policy, estimates):
+    checks = enumerate(estimates, start=1)
+    return [policy.decide(make_inputs(10 * n, noise=noise)).batch_global for n, noise in checks]
+
+
+def test_one_high_estimate_grows_the_batch_by_an_eighth():
+    estimates = [None, make_noise(None, low=8000.0), make_noise(None, low=50.0), make_noise(1e6)]
+    assert decide(TABLE.build(), estimates) == [128, 144, 162, 183]
+
+
+def test_the_batch_shrinks_only_to_what_the_upper_bound_permits():
+    falling = [
+        make_noise(None, low=1.0),
+        make_noise(50.0, high=80.0),
+        make_noise(30.0, high=40.0),
     ]
-    assert [decision.batch_global for decision in decisions] == [128, 260, 260, 360, 2048]
+    sizes = decide(TABLE.build(), [make_noise(400.0)] * 9 + falling)
+    assert sizes[8:] == [260, 260, 260, 170]
+    assert decide(TABLE.build(), [make_noise(400.0)] * 9 + [make_noise(2.0)])[-1] == 128
+
+
+def test_a_diversity_far_below_the_initial_batch_keeps_it():
+    assert decide(TABLE.build(), [make_noise(2.0), make_noise(31.0), make_noise(32.0)]) == [
+        128,
+        128,
+        144,
+    ]
+
+
+def test_a_run_of_an_earlier_release_keeps_its_rule_through_all_resumes():
+    state = TABLE.build().state()
+    del state.counters["limits_growth"]
+    policy = TABLE.build()
+    policy.load_state(state)
+    estimates = [make_noise(2.0), make_noise(400.0), make_noise(40.0), make_noise(1e6)]
+    assert decide(restore_policy(TABLE, policy), estimates) == [160, 260, 260, 2048]
 
 
 @pytest.mark.parametrize("delta", [0.125, 0.25, 1.0])
 def test_delta_is_the_fraction_of_extra_samples(delta):
     policy = Diversity(batch_global=128, batch_max=2048, delta=delta).build()
-    batch = policy.decide(make_inputs(10, noise=make_noise(400.0))).batch_global
+    batch = decide(policy, [make_noise(400.0)] * 20)[-1]
     assert (1 + batch / 400) / (1 + 128 / 400) == pytest.approx(1 + delta)
 
 
 def test_a_script_on_fewer_ranks_keeps_the_initial_batch_size_of_its_run():
     policy = restore_policy(Diversity(batch_global=64, batch_max=2048), TABLE.build())
-    assert policy.decide(make_inputs(10, noise=make_noise(400.0))).batch_global == 260
+    assert decide(policy, [make_noise(400.0)] * 20)[-1] == 260
 
 
 def test_the_measurement_interval_doubles_up_to_16_steps():

@@ -10,6 +10,7 @@ from torch import nn
 from hpctrain import attach
 from hpctrain.exchange import Topk
 from hpctrain.exchange.topk.adam_rule import AdamRule
+from hpctrain.exchange.topk.lookup_tables import COLUMNS, ROWS
 from hpctrain.exchange.topk.topk_exchange import TopkExchange
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
@@ -25,15 +26,19 @@ class Tables(nn.Module):
         self.indexed = nn.Parameter(torch.randn(50, 8))
         self.late = nn.Embedding(50, 8)
         self.tied = nn.Embedding(50, 8)
+        self.one_hot = nn.Linear(50, 8)
+        self.penalized = nn.Embedding(50, 8)
         self.layer = nn.Linear(8, 16)
 
     def forward(self, ids, uses_late):
         features = self.embedding(ids) + self.bag(ids[None]) + self.indexed[ids] + self.tied(ids)
+        features = features + self.one_hot(F.one_hot(ids, 50).float()) + self.penalized(ids)
         features = self.layer(features + uses_late * self.late(ids))[:, :8]
-        return F.cross_entropy(F.linear(features, self.tied.weight), ids)
+        penalty = 1e-3 * self.penalized.weight.square().sum()
+        return F.cross_entropy(F.linear(features, self.tied.weight), ids) + penalty
 
 
-@pytest.mark.parametrize("began_without", [False, True])
+@pytest.mark.parametrize("began_without", ["", "finds_tables", "finds_rare_inputs"])
 def test_tables_are_found_and_restored_unless_the_run_began_without(began_without, monkeypatch):
     exchanges = {}
     build = TopkExchange.__init__
@@ -49,27 +54,39 @@ def test_tables_are_found_and_restored_unless_the_run_began_without(began_withou
             exchange, names = exchanges[comm.rank]
             if began_without:
                 state = exchange.state()
-                del state.counters["finds_tables"], state.tensors["is_table"]
+                del state.counters[began_without], state.tensors["is_table"]
                 exchange.load_state(state)
             for step in range(12):
                 optimizer.zero_grad()
-                model(torch.arange(4) + step, uses_late=step > 0 and comm.rank == 1).backward()
+                model(
+                    torch.arange(4) + step + comm.rank, uses_late=step > 0 and comm.rank == 1
+                ).backward()
                 optimizer.step()
             state = exchange.state()
-            exchange.adam_rule.tables = ()
+            exchange.adam_rule.tables = {}
             exchange.load_state(state)
             return {names[position].partition(".")[0] for position in exchange.adam_rule.tables}
 
     monkeypatch.setattr(TopkExchange, "__init__", build_and_keep)
-    expected = set() if began_without else {"embedding", "bag", "indexed", "late"}
+    expected = set() if began_without == "finds_tables" else {"embedding", "bag", "indexed", "late"}
+    if not began_without:
+        expected |= {"one_hot", "penalized"}
     assert run_threads(3, program, node_of=[0, 0, 1], only_waits=True) == [expected] * 3
 
 
 @pytest.mark.parametrize(
-    ("tables", "density", "rare_weight"), [([], 0.01, 100), ([0], 0.01, 2), ([0], 0.001, 1)]
+    ("tables", "density", "rare_weight"),
+    [({}, 0.01, 100), ({0: ROWS}, 0.01, 2), ({0: ROWS}, 0.001, 1)],
 )
 def test_only_the_rare_rows_of_a_table_have_a_bounded_weight(tables, density, rare_weight):
     rule = AdamRule(FlatModel(nn.Embedding(2, 32)), [0], density)
     rule.tables = tables
     rule.set_squares(torch.tensor([1e-4, 2 - 1e-4] + [1.0] * 32))
     assert rule.weights(0, 64).factors_F[0].item() == pytest.approx(rare_weight)
+
+
+def test_the_rare_columns_of_a_linear_layer_have_a_bounded_weight():
+    rule = AdamRule(FlatModel(nn.Linear(2, 32, bias=False)), [0], 0.01)
+    rule.tables = {0: COLUMNS}
+    rule.set_squares(torch.tensor([1.0] * 32 + [1e-4, 2 - 1e-4]))
+    assert rule.weights(0, 64).factors_F[32].item() == pytest.approx(2)
