@@ -25,7 +25,7 @@ from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Sam
-from hpctrain.sync.gossip_mixing import build_mixing_matrix
+from hpctrain.research.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.transport.threads import run_threads
 
 

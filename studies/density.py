@@ -25,7 +25,7 @@ import numpy as np
 
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.exchange.topk.density_cost_model import (
+from hpctrain.research.exchange.density_cost_model import (
     BitsCostModel,
     PacketCostModel,
     best_topk_count,

@@ -35,13 +35,13 @@ from torch.func import functional_call, grad, vmap
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.compress.quantizer import Quantizer
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Noise
+from hpctrain.research.exchange.quantizer import Quantizer
+from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

@@ -43,13 +43,13 @@ from hpctrain.control.rng_state import RngState
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
-from hpctrain.noise.gradient_diversity import effective_rank, from_sums
-from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.optimizer.base import Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Spectral, Wasserstein
 from hpctrain.regularize.regularizers import RegularizerChain
+from hpctrain.research.noise.gradient_diversity import effective_rank, from_sums
+from hpctrain.research.noise.per_sample_gradients import PerSample
 from hpctrain.transport.threads import run_threads
 
 if TYPE_CHECKING:

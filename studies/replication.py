@@ -47,9 +47,9 @@ from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise import glm
-from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.noise import glm
+from hpctrain.research.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

@@ -1,4 +1,4 @@
-"""Measure the loss that five resumes from compact checkpoints cost configs/gpt-sparse.toml.
+"""Measure the loss that five resumes from compact checkpoints cost configs/research/gpt-sparse.toml.
 
     python -m benchmarks.convergence.compact_resumes [--seed 0]
 
@@ -18,7 +18,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.support.recorded import lines
 
-CONFIG = Path(__file__).resolve().parents[2] / "configs" / "gpt-sparse.toml"
+CONFIG = Path(__file__).resolve().parents[2] / "configs" / "research/gpt-sparse.toml"
 STOPS = (333, 666, 999, 1333, 1666)
 """The steps after which the run stops, of 2,000; most are within a round."""
 

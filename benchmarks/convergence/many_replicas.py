@@ -27,7 +27,7 @@ from hpctrain.compress.int4.codec import NumbaInt4Codec
 from hpctrain.config.loader import load_config
 from hpctrain.data.sources import text
 from hpctrain.data.spec import DataSets
-from hpctrain.sync.qsparse import auto_outer_lr
+from hpctrain.research.sync.qsparse import auto_outer_lr
 from hpctrain.sync.rule import TrainingStepInfo
 from hpctrain.sync.rule_chain import NamedSyncRule
 from hpctrain.trainer import trainer_builder as builder
@@ -133,7 +133,10 @@ def train(task: str, method: str, replicas: int, settings: list[str]) -> dict[st
     with (
         tempfile.TemporaryDirectory() as folder,
         patch.object(NamedSyncRule, "run_round", counted_round),
-        patch("hpctrain.sync.qsparse.auto_outer_lr", lambda *args: gain * auto_outer_lr(*args)),
+        patch(
+            "hpctrain.research.sync.qsparse.auto_outer_lr",
+            lambda *args: gain * auto_outer_lr(*args),
+        ),
         patch.object(text, "load_text_dataset", load_once),
         # The same bits as the default for small models, and faster for many small slices.
         patch("hpctrain.sync.average.make_int4_codec", lambda n: NumbaInt4Codec()),

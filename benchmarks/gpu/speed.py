@@ -26,9 +26,9 @@ from torch import Tensor
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
 from hpctrain.compress.int4.device_codec import DeviceCodec, Int4DeviceCodec
-from hpctrain.compress.int4.fused_codec import FusedInt4Codec, find_kernel_problem
 from hpctrain.compress.topk.select_gpu import select_topk_row
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.research.exchange.fused_codec import FusedInt4Codec, find_kernel_problem
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi

@@ -27,9 +27,9 @@ from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, ratio_interval, write_results
 from hpctrain.compress import numba_fallback
 from hpctrain.compress.int4.codec import NumbaInt4Codec
-from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.research.sync.by_chunk import add_change_and_select_by_chunk
 from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
 N = 25_600_000

@@ -28,8 +28,8 @@ from benchmarks.machine import describe_machine
 from benchmarks.speed import ddp_gpt
 from benchmarks.speed.ddp_gpt import GptTask, GptTraining
 from benchmarks.speed.harness import make_parser, parse_result
-from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport import mpi
 
 RANKS, BATCH = 2, 16

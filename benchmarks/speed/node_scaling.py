@@ -49,7 +49,7 @@ EXCHANGES: dict[str, dict[str, Any]] = {
     "4-bit gradients": {"kind": "dense", "dense_backend": "mpi", "wire_dtype": "int4"},
     "top-k 1 %": {"kind": "topk", "density": DENSITY},
 }
-(SPARSE,) = load_config(ROOT / "configs/gpt-sparse.toml").run.sync
+(SPARSE,) = load_config(ROOT / "configs/research/gpt-sparse.toml").run.sync
 RULES: dict[str, Qsparse | Average] = {
     "sparse rounds": SPARSE,
     "4-bit SlowMo rounds": Average(every=32, wire_dtype="int4", outer=SlowMo(momentum=0.6)),

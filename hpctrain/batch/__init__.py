@@ -8,14 +8,8 @@ The policies, one file per `batch.kind`:
 
     fixed_batch_size.py         a constant batch size
     diversity_policy.py         the largest batch size that the gradient diversity permits
-    goodput.py                  maximizes goodput (Pollux) from the gradient noise and step times
-    adabatch.py                 grows by a constant factor every few epochs (AdaBatch)
-    seesaw.py                   doubles where the schedule halves the learning rate (Seesaw)
-    divebatch.py                follows the gradient diversity of an epoch (DiveBatch)
-    norm_test_policy.py         grows until the gradient passes the norm test
-    gradient_cosine_policy.py   holds the cosine between two half-batch gradients (SimiGrad)
-    replay_policy.py            repeats the batch sizes of a recorded run, or follows a list
-    custom_policy.py            loads a user-defined policy
+
+The other policies are in `research/batch/`.
 
 Shared by the policies:
 
@@ -24,7 +18,6 @@ Shared by the policies:
     periodic_policy.py      base class of policies that decide every few steps
     scaling_efficiency.py   formulas for statistical efficiency and goodput
     step_time_model.py      linear model of the step time as a function of the batch size
-    batch_growth_guard.py   undoes harmful increases, using retreat.py and plateau.py
 
 The learning rate:
 

@@ -25,10 +25,8 @@ from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.clock import TrainingClock
-from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
-from hpctrain.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.control_allreduce import SummedStepStats
@@ -85,6 +83,8 @@ class BatchController:
         config.require_ranks(ranks)
         # The exact diversity ("oracle") needs per-sample gradients.
         if "oracle" in config.needs:
+            from hpctrain.research.noise.per_sample_gradients import check_no_batch_norm
+
             assert flat is not None
             check_no_batch_norm(flat.module)
         self._config = config
@@ -113,6 +113,8 @@ class BatchController:
         # For policies that decide from a whole epoch, such as DiveBatch.
         self._epoch_diversity = None
         if "epoch" in config.needs:
+            from hpctrain.research.noise.epoch_diversity import EpochDiversity
+
             assert flat is not None
             self._epoch_diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
         self._epochs = 0

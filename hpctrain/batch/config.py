@@ -310,7 +310,7 @@ class AdaBatch(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the AdaBatch batch size policy."""
-        from hpctrain.batch.adabatch import AdaBatchPolicy
+        from hpctrain.research.batch.adabatch import AdaBatchPolicy
 
         return AdaBatchPolicy(self)
 
@@ -363,7 +363,7 @@ class Seesaw(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the Seesaw batch size policy."""
-        from hpctrain.batch.seesaw import SeesawPolicy
+        from hpctrain.research.batch.seesaw import SeesawPolicy
 
         return SeesawPolicy(self)
 
@@ -417,7 +417,7 @@ class DiveBatch(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the DiveBatch batch size policy."""
-        from hpctrain.batch.divebatch import DiveBatchPolicy
+        from hpctrain.research.batch.divebatch import DiveBatchPolicy
 
         return DiveBatchPolicy(self)
 
@@ -443,7 +443,7 @@ class NormTest(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that grows the batch until the gradient noise is small enough."""
-        from hpctrain.batch.norm_test_policy import NormTestBatchSizePolicy
+        from hpctrain.research.batch.norm_test_policy import NormTestBatchSizePolicy
 
         return NormTestBatchSizePolicy(self)
 
@@ -467,7 +467,7 @@ class Cosine(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that adapts the batch size to gradient cosine similarity."""
-        from hpctrain.batch.gradient_cosine_policy import GradientCosineBatchPolicy
+        from hpctrain.research.batch.gradient_cosine_policy import GradientCosineBatchPolicy
 
         return GradientCosineBatchPolicy(self)
 
@@ -500,7 +500,7 @@ class Goodput(AdaptiveTable):
 
     def build(self) -> BatchPolicy:
         """Create the policy that picks the batch size with the most progress per second."""
-        from hpctrain.batch.goodput import GoodputBatchSizePolicy
+        from hpctrain.research.batch.goodput import GoodputBatchSizePolicy
 
         return GoodputBatchSizePolicy(self)
 
@@ -592,7 +592,7 @@ class Replay(BatchTable):
         Raises:
             ConfigError: the plan cannot be read, or starts with another batch size.
         """
-        from hpctrain.batch.replay_policy import build_batch_size_replay
+        from hpctrain.research.batch.replay_policy import build_batch_size_replay
 
         return build_batch_size_replay(self)
 
@@ -629,7 +629,7 @@ class CustomBatch(AdaptiveTable):
         Raises:
             ConfigError: the function cannot be loaded or called, or does not return a policy.
         """
-        from hpctrain.batch.custom_policy import build_custom_batch_policy
+        from hpctrain.research.batch.custom_policy import build_custom_batch_policy
 
         return build_custom_batch_policy(self)
 

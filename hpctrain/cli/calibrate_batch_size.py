@@ -53,10 +53,10 @@ def calibrate(
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """
-    from hpctrain.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
-    from hpctrain.analysis.critical_batch_search import find_critical_batch
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
+    from hpctrain.research.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
+    from hpctrain.research.analysis.critical_batch_search import find_critical_batch
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo

@@ -66,7 +66,7 @@ TOPK = NumbaKernelSpec(
 )
 SPARSE_ROUNDS = replace(
     TOPK,
-    module="hpctrain.compress.topk.sparse_rounds_numba",
+    module="hpctrain.research.sync.sparse_rounds_numba",
     main_kernel="add_entries",
     cost="makes selection take twice as long, and four times as long by chunk",
 )

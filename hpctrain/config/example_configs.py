@@ -47,7 +47,7 @@ class _TomlSection:
 
 def list_example_configs() -> dict[str, Path]:
     """Return the path of each packaged example configuration by name, alphabetically."""
-    return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.glob("*.toml")))
+    return dict(sorted((path.stem, path) for path in EXAMPLES_DIR.rglob("*.toml")))
 
 
 def example_config_name(name_or_path: str) -> str:

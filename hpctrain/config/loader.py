@@ -18,6 +18,7 @@ from typing import Any
 
 from pydantic import ValidationError
 
+from hpctrain.compat.moved_examples import follow_moved_example
 from hpctrain.compat.stored_config import drop_legacy_config_defaults, find_example_with_replicas
 from hpctrain.config import error_messages, size_limits
 from hpctrain.config.aliases import add_aliases_to_schema, resolve_config_aliases, split_config_key
@@ -132,7 +133,7 @@ def merge_config_layers(
 
 
 def _read_packaged_example(name: str) -> ConfigTree:
-    path = Path(__file__).with_name("examples") / f"{name}.toml"
+    path = Path(__file__).with_name("examples") / f"research/superseded/{name}.toml"
     return parse_toml(read_config_text(path), name)
 
 
@@ -242,7 +243,7 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
         problem = f"its chain of base files is longer than {MAX_BASE_FILES}, the limit"
         raise ConfigError(f"{includers[0]}: {problem}; merge some of them")
     try:
-        path = Path(os.path.expanduser(path))
+        path = follow_moved_example(Path(os.path.expanduser(path)))
         resolved = Path(os.path.realpath(path))
     except ValueError as error:  # a NUL, or a character that the locale cannot encode
         raise ConfigError(f"{path}: cannot be used as a file name here: {error}") from None

@@ -42,8 +42,6 @@ class CpuAffinity:
     """The cores that the ranks of the node could use without the binding."""
     node_ranks: int = 1
     """The number of ranks on this node."""
-    shares_cores: bool = False
-    """True if several ranks of the node may use the same core."""
 
     @property
     def n_dataloader_workers(self) -> int:
@@ -65,9 +63,9 @@ class CpuAffinity:
         """A warning if a binding leaves cores of the node idle, else ""."""
         settings = describe_removed_binding()
         pins_others = OpenMpBinding.pins_new_threads and torch.get_num_threads() > 1
-        if OpenMpBinding.pins_main_thread or (pins_others and self.shares_cores):
+        if OpenMpBinding.pins_main_thread or pins_others:
             return (
-                f"{settings} makes OpenMP pin the threads of a node's ranks to the same cores, "
+                f"{settings} makes OpenMP pin this rank's threads to the first of its cores, "
                 "because torch was imported first: unset that, or import hpctrain before torch"
             )
         if is_confined_by_list() and self.bound_cores < self.node_ranks:
@@ -124,7 +122,6 @@ def find_cpu_affinity(comm: Communicator) -> CpuAffinity:
         bound_cores=len(ranks_per_core),
         available_cores=max(len(ranks_per_core), _count_launcher_cores()),
         node_ranks=len(cores_by_rank),
-        shares_cores=max(ranks_per_core.values()) > 1,
     )
 
 

@@ -3,13 +3,12 @@
     dense_allreduce.py      bucketed all-reduce during backward, as in DDP
     int4_allreduce.py       the same in 4 bits per element, with error feedback
     topk/                   top-k sparsification; it selects in hpctrain/compress/topk/select.py
-    powersgd.py             low-rank compression
-    quantize.py             sign and QSGD quantization
-    delayed_allreduce.py    all-reduce whose result is applied some steps later
 
-To add an exchange, subclass `Exchange` (base.py) in a new file here; delayed_allreduce.py is a
-short example. Then add its configuration class to config.py and to the union `ExchangeConfig` at
-the end of that file. docs/development/add-a-method.md has the details.
+PowerSGD and the other exchanges are in `research/exchange/`.
+
+To add an exchange, subclass `Exchange` (base.py); research/exchange/delayed_allreduce.py is a short
+example. Then add its configuration class to config.py and to the union `ExchangeConfig` at the end
+of that file. docs/development/add-a-method.md has the details.
 """
 
 from __future__ import annotations

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from hpctrain.exchange.base import Exchange
     from hpctrain.exchange.build_context import ExchangeContext
     from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
-    from hpctrain.exchange.topk.density_cost_model import MessageCostModel, StepTimeCostModel
     from hpctrain.optimizer import OptimizerConfig
+    from hpctrain.research.exchange.density_cost_model import MessageCostModel, StepTimeCostModel
     from hpctrain.transport.communicator import Communicator
 
     _Labels = Sequence[Hashable]
@@ -210,7 +210,8 @@ class Dense(ExchangeTable):
     gpu_kernel: Literal["torch", "triton"] = "torch"
     """The implementation of 4-bit quantization over NCCL. "triton" uses three fused kernels, which
     have not run on a real GPU yet. They are compared with the torch code at startup. If they fail
-    on any rank, all ranks use the torch code, and hpctrain prints a warning.
+    on any rank, all ranks use the torch code, and hpctrain prints a warning. This is a research
+    feature.
     """
 
     @property
@@ -366,7 +367,7 @@ class Tuned(Table):
 
         The key `cost` selects bits, packets, or the measured time model passed as `seconds`.
         """
-        from hpctrain.exchange.topk.density_cost_model import BitsCostModel, PacketCostModel
+        from hpctrain.research.exchange.density_cost_model import BitsCostModel, PacketCostModel
 
         header_bits = 8.0 * self.header_bytes
         if self.cost == "bits":
@@ -391,7 +392,7 @@ class TopkSettings(Scoped):
     """
     tune: Tuned | None = None
     """Tune the density at every step to maximize the expected loss decrease per unit of cost,
-    starting from `density`. The keys are listed under [exchange.tune].
+    starting from `density`. The keys are listed under [exchange.tune]. This is a research feature.
     """
     algorithm: Literal["auto", "gather", "exclusive", "owner"] = "auto"
     """The sparse collective. "gather" all-gathers the selected elements of every node. "exclusive"
@@ -766,7 +767,7 @@ class PowerSgd(ExchangeTable):
 
         It raises ConfigError unless the model is float32.
         """
-        from hpctrain.exchange.powersgd import PowerSgdExchange
+        from hpctrain.research.exchange.powersgd import PowerSgdExchange
 
         return PowerSgdExchange(self, context.flat, context.comm)
 
@@ -812,7 +813,7 @@ class Quantize(ExchangeTable):
 
         It raises ConfigError unless the model is float32.
         """
-        from hpctrain.exchange.quantize import QuantizeExchange
+        from hpctrain.research.exchange.quantize import QuantizeExchange
 
         return QuantizeExchange(self, context.flat, context.comm, context.seed)
 
@@ -832,7 +833,7 @@ class Delayed(ExchangeTable):
 
     def build(self, context: ExchangeContext) -> Exchange:
         """Create the object that applies all-reduced gradients some steps late. Collective."""
-        from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
+        from hpctrain.research.exchange.delayed_allreduce import DelayedAllreduceExchange
 
         return DelayedAllreduceExchange(context.flat, context.comm.duplicate(), self.delay)
 

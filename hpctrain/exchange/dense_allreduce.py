@@ -127,7 +127,7 @@ def _build_quantized_reducer(
             reducer.close()
 
     if fused:
-        from hpctrain.compress.int4.fused_codec import warn_of_unused_kernels
+        from hpctrain.research.exchange.fused_codec import warn_of_unused_kernels
 
         warn_of_unused_kernels(
             context.comm,

@@ -24,7 +24,6 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.int4.device_codec import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
-from hpctrain.compress.int4.fused_codec import choose_fused_or_torch
 from hpctrain.compress.int4.levels import CHUNK
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
@@ -106,7 +105,12 @@ class GpuQuantizedReducer(QuantizationResidual):
         # Without groups of nodes there is a single hop, which is a plain all-to-all.
         self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
         with links.use_comm_stream():
-            int4 = choose_fused_or_torch(self._comm, device) if fused else Int4DeviceCodec(device)
+            if fused:
+                from hpctrain.research.exchange.fused_codec import choose_fused_or_torch
+
+                int4 = choose_fused_or_torch(self._comm, device)
+            else:
+                int4 = Int4DeviceCodec(device)
         self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}
         self._summed: tuple[Tensor, Tensor] | None = None
         """This rank's quantized sum that is still to be all-gathered, and its bucket."""

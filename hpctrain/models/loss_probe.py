@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from hpctrain.compat import torch_compat
+from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.data.spec import DataSets
 from hpctrain.models.compile_and_recompute import force_eager_mode
@@ -46,7 +48,14 @@ class LossProbe:
     warnings: list[str] = field(default_factory=list)
 
 
-def probe_loss(module: nn.Module, data: DataSets, pass_size: int, *, is_split: bool) -> LossProbe:
+def probe_loss(
+    module: nn.Module,
+    data: DataSets,
+    pass_size: int,
+    autocast: Callable[[], AbstractContextManager[None]],
+    *,
+    is_split: bool,
+) -> LossProbe:
     """Run a model's own loss, if it has one, and leave the model and the generators as they were.
 
     All ranks make the same passes on the same samples, because a loss may be collective.
@@ -55,6 +64,7 @@ def probe_loss(module: nn.Module, data: DataSets, pass_size: int, *, is_split: b
         module: The model, in training mode.
         data: The datasets.
         pass_size: The number of samples in a training pass, which no trial exceeds.
+        autocast: Returns the context of a training pass.
         is_split: True if a batch is divided among several ranks or passes.
     """
     probe = LossProbe()
@@ -64,7 +74,15 @@ def probe_loss(module: nn.Module, data: DataSets, pass_size: int, *, is_split: b
     trials = _Trials(module, data)
     try:
         with force_eager_mode():
-            returned = trials.run(range(size), with_gradients=True)
+            try:
+                returned = trials.run(range(size), with_gradients=True)
+            except (RuntimeError, ValueError, IndexError, AssertionError):
+                # The loss may need a whole pass, or mixed precision.
+                is_split = False
+                with autocast():
+                    returned = trials.run(
+                        range(min(pass_size, len(data.train))), with_gradients=True
+                    )
             if isinstance(returned, Mapping):
                 names = [str(name) for name in returned if name not in ("loss", "accuracy")]
                 probe.term_names.extend(names)
@@ -95,14 +113,14 @@ class _Trials:
     def __init__(self, module: nn.Module, data: DataSets) -> None:
         self._module = module
         self._data = data
-        self._generator_states: set[bytes] = set()
-        """The states in which the passes have left the global generators."""
+        self._noises: set[object] = set()
+        """For each pass, None if it drew no random numbers, and else what tells how many."""
 
     def run(self, rows: Sequence[int], *, with_gradients: bool = False) -> Any:
         """Return the model's loss for these training samples."""
         module: Any = self._module
         device = next(module.parameters()).device
-        with preserve_module(module), _WithoutBatchNorm():
+        with preserve_module(module) as read_own_generators, _WithoutBatchNorm():
             for layer in module.modules():
                 if isinstance(layer, torch_compat.BatchNormBase):
                     layer.training = False  # SyncBatchNorm would not call `batch_norm`
@@ -111,8 +129,12 @@ class _Trials:
             if with_gradients:
                 with torch.enable_grad():
                     return module.per_sample_loss(*args)
+            before = _read_generators(device), *read_own_generators()
             returned = call_no_grad_if_possible(lambda: module.per_sample_loss(*args))
-            self._generator_states.add(_read_generators(device))
+            after = _read_generators(device), *read_own_generators()
+            # A GPU's generator advances alike for small tensors of different shapes.
+            shapes = tuple(getattr(leaf, "shape", None) for leaf in iter_leaves(args))
+            self._noises.add(None if after == before else (after, shapes))
             return returned
 
     def compares_samples(self, half: int) -> bool:
@@ -127,16 +149,13 @@ class _Trials:
         ab, again, cd, ad, cb = (self._sum(rows) for rows in (a + b, a + b, c + d, a + d, c + b))
         size = max(map(abs, (ab, cd, ad, cb)))
         is_repeatable = abs(ab - again) <= _SAME_SHAPE_TOLERANCE * size / 10
-        if not is_repeatable or len(self._generator_states) > 1:
+        if not is_repeatable or len(self._noises) > 1:
             return False  # the passes had different noise
         if abs(ab + cd - ad - cb) > _SAME_SHAPE_TOLERANCE * size:
             return True
         # Before training, all samples may look alike, and then only their number matters.
-        device = next(self._module.parameters()).device
-        if self._generator_states != {_read_generators(device)}:
+        if self._noises != {None}:
             return False  # a smaller pass would have other noise
-        if abs(ab - self._sum(b + a)) > _SAME_SHAPE_TOLERANCE * size:
-            return False  # the noise comes from a generator of the model's own
         return abs(ab - self._sum(a) - self._sum(b)) > _OTHER_SHAPE_TOLERANCE * size
 
     def _sum(self, rows: Sequence[int]) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import sys
+import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 
@@ -21,6 +23,7 @@ _MAX_COPIED_BYTES = 256 << 20
 """Buffers are always copied, and other tensors up to this total, so that large weights are not."""
 _MAX_SEARCHED_ITEMS = 1000
 """A longer list or dictionary is taken for a table, whose items do not change."""
+_LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
 @contextmanager
@@ -38,12 +41,16 @@ def preserve_generators() -> Iterator[None]:
 
 
 @contextmanager
-def preserve_module(module: nn.Module) -> Iterator[None]:
-    """Restore the generators, and everything that a module holds, after the block. Local."""
+def preserve_module(module: nn.Module) -> Iterator[Callable[[], list[str]]]:
+    """Restore the generators, and everything that a module holds, after the block. Local.
+
+    Yields:
+        A function that returns the present states of the module's own generators.
+    """
     snapshot = _Snapshot(module)
     try:
         with preserve_generators():
-            yield
+            yield lambda: [_serialize(read()) for read in snapshot.generator_readers]
     finally:
         for restore in snapshot.restorers:
             restore()
@@ -54,22 +61,26 @@ class _Snapshot:
 
     def __init__(self, module: nn.Module) -> None:
         self.restorers: list[Callable[[], object]] = []
+        self.generator_readers: list[Callable[[], object]] = []
         self._seen: set[int] = set()
         self._buffers = {id(buffer) for buffer in module.buffers()}
         self._copied_bytes = 0
-        # Other files' objects, such as a logger, may be in use by other threads.
-        self._own_file = type(module).__module__
+        self._package = type(module).__module__.partition(".")[0]
         self._add(module)
-        for value in list(getattr(sys.modules.get(self._own_file), "__dict__", {}).values()):
+        for value in list(
+            getattr(sys.modules.get(type(module).__module__), "__dict__", {}).values()
+        ):
             self._add_generator(value)
 
     def _add(self, value: Any) -> None:
         if id(value) in self._seen:
             return
         self._seen.add(id(value))
-        is_helper = type(value).__module__ == self._own_file and hasattr(value, "__dict__")
         if isinstance(value, Tensor):
             self._add_tensor(value)
+        elif isinstance(value, np.ndarray):
+            if value.flags.writeable and self._may_copy(value.nbytes):
+                self.restorers.append(partial(np.copyto, value, value.copy()))
         elif isinstance(value, dict | list | set | deque | tuple):
             items = list(value.items() if isinstance(value, dict) else value)
             if not isinstance(value, tuple):
@@ -77,7 +88,7 @@ class _Snapshot:
             if len(items) <= _MAX_SEARCHED_ITEMS:
                 for item in value.values() if isinstance(value, dict) else items:
                     self._add(item)
-        elif isinstance(value, nn.Module | SimpleNamespace) or is_helper:
+        elif isinstance(value, nn.Module | SimpleNamespace | Optimizer) or self._is_users(value):
             self._add(vars(value))
         else:
             self._add_generator(value)
@@ -88,22 +99,44 @@ class _Snapshot:
     def _add_tensor(self, tensor: Tensor) -> None:
         if tensor.layout != torch.strided or tensor.is_meta or nn.parameter.is_lazy(tensor):
             return
-        values = None
-        if id(tensor) in self._buffers:
-            values = tensor.detach().clone()
-        elif self._copied_bytes + tensor.nbytes <= _MAX_COPIED_BYTES:
-            self._copied_bytes += tensor.nbytes
-            values = tensor.detach().clone()
+        is_copied = id(tensor) in self._buffers or self._may_copy(tensor.nbytes)
+        values = tensor.detach().clone() if is_copied else None
         self.restorers.append(partial(_restore_tensor, tensor, tensor.data, values))
 
     def _add_generator(self, value: Any) -> None:
+        read: Callable[[], Any]
+        write: Callable[[Any], object]
         if isinstance(value, torch.Generator | np.random.RandomState):
-            self.restorers.append(partial(value.set_state, value.get_state()))  # type: ignore[arg-type]
+            read, write = value.get_state, value.set_state
         elif isinstance(value, np.random.Generator):
-            bits = value.bit_generator
-            self.restorers.append(partial(setattr, bits, "state", bits.state))
+            read = partial(getattr, value.bit_generator, "state")
+            write = partial(setattr, value.bit_generator, "state")
         elif type(value) is random.Random:
-            self.restorers.append(partial(value.setstate, value.getstate()))
+            read, write = value.getstate, value.setstate
+        else:
+            return
+        self.generator_readers.append(read)
+        self.restorers.append(partial(write, read()))
+
+    def _may_copy(self, n_bytes: int) -> bool:
+        fits = self._copied_bytes + n_bytes <= _MAX_COPIED_BYTES
+        self._copied_bytes += n_bytes if fits else 0
+        return fits
+
+    def _is_users(self, value: Any) -> bool:
+        """Return True for an object of the user's classes. A library's may serve other threads."""
+        name = type(value).__module__
+        package = name.partition(".")[0]
+        if not hasattr(value, "__dict__") or package in ("hpctrain", "torch"):
+            return False
+        file = getattr(sys.modules.get(name), "__file__", None)
+        return package == self._package or bool(file and not file.startswith(_LIBRARY_FOLDERS))
+
+
+def _serialize(state: Any) -> str:
+    """Return a generator's state as text that shows all of its numbers."""
+    with np.printoptions(threshold=sys.maxsize):
+        return repr(state.tolist() if isinstance(state, Tensor) else state)
 
 
 def _restore_items(container: Any, items: list[Any]) -> None:

@@ -6,6 +6,7 @@ mean gradient. It is the gradient noise scale plus 1.
 During training, from the gradients of ranks or micro-batches:
 
     noise_monitor.py          drives the measurement at each step; start here
+    noise_history.py          its base class, which the monitor of scripts shares
     estimator_choice.py       chooses how a run is measured
     grad_norms.py             squared gradient norms, taken during the backward pass
     optimizer_metric.py       divides gradients by Adam's denominator before they are measured
@@ -13,13 +14,7 @@ During training, from the gradients of ranks or micro-batches:
     noise_scale_estimate.py   the single-step estimator and the result types
     running_average.py        averages over steps, with confidence_interval.py
     data_skew.py              detects ranks whose data distributions differ
-    epoch_diversity.py        DiveBatch's biased per-epoch estimate
     noise_formatting.py       formats estimates for the progress display
 
-Exactly, from per-sample gradients:
-
-    gradient_diversity.py       definitions and formulas
-    per_sample_gradients.py     per-sample gradients with torch.func
-    full_dataset_diversity.py   a distributed pass over the training set
-    glm.py                      closed forms for generalized linear models
+`research/noise/` computes B_S exactly, from per-sample gradients.
 """

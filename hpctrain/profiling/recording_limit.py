@@ -39,6 +39,7 @@ _UNSAFE_MODULES = (
     "hpctrain.profiling",
     "hpctrain.transport",  # stopping waits for the GPU, which may wait for this communication
     "hpctrain.exchange",
+    "hpctrain.research.exchange",
     "hpctrain.runs",  # a last checkpoint is more urgent
 )
 

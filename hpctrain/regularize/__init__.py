@@ -1,13 +1,6 @@
 """Regularizers that act on the gradient or the parameters in each step: `[[regularizer]]`.
 
-One file per `kind`:
-
-    sharpness_aware.py       sharpness-aware minimization (SAM)
-    spectral_penalty.py      penalty on each layer's largest singular value
-    wasserstein_penalty.py   penalty on drift from the initial weight distribution
-    gradient_noise.py        Gaussian gradient noise
-
-Shared by all:
+The regularizers themselves are in `research/regularize/`. They share:
 
     config.py         the `[[regularizer]]` configuration sections
     regularizers.py   the `Regularizer` base class; start here to add a regularizer

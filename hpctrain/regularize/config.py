@@ -66,7 +66,7 @@ class Sam(RegularizerTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the sharpness-aware minimization regularizer for one model."""
-        from hpctrain.regularize.sharpness_aware import SharpnessAwarePerturbation
+        from hpctrain.research.regularize.sharpness_aware import SharpnessAwarePerturbation
 
         return SharpnessAwarePerturbation(self, flat, replica_seed)
 
@@ -90,7 +90,7 @@ class Spectral(RegularizerTable):
 
         `replica_seed` is not used.
         """
-        from hpctrain.regularize.spectral_penalty import SpectralPenalty
+        from hpctrain.research.regularize.spectral_penalty import SpectralPenalty
 
         return SpectralPenalty(self, flat)
 
@@ -108,7 +108,7 @@ class Wasserstein(RegularizerTable):
 
         The model's current parameters are the reference of this Wasserstein penalty.
         """
-        from hpctrain.regularize.wasserstein_penalty import WassersteinPenalty
+        from hpctrain.research.regularize.wasserstein_penalty import WassersteinPenalty
 
         return WassersteinPenalty(self, flat)
 
@@ -135,7 +135,7 @@ class Noise(RegularizerTable):
 
     def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
         """Create the gradient noise regularizer for one model."""
-        from hpctrain.regularize.gradient_noise import GradientNoise
+        from hpctrain.research.regularize.gradient_noise import GradientNoise
 
         return GradientNoise(self, flat, replica_seed)
 

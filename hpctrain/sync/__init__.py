@@ -8,14 +8,8 @@ The methods, one file per `kind`:
     average.py             local SGD (periodic averaging); SlowMo and DiLoCo with outer_optimizer.py
     orthogonal.py          4-bit rounds with an orthogonalized outer step; matrix_owners.py brings
                            each matrix to the rank that owner_assignment.py chooses
-    leader.py              Leader SGD: elects the leader and pulls the other replicas towards it;
-                           leader_election_score.py computes the loss that the election compares
-    elastic_averaging.py   elastic averaging (EASGD)
-    downpour.py            DOWNPOUR; shares parameter_server.py with asynchronous EASGD
-    gossip.py              decentralized SGD; gossip_mixing.py builds the mixing matrices
-    fedaware.py            FedAWARE aggregation
-    qsparse.py             Qsparse-local-SGD and SparseLoCo (top-k of the parameter change);
-                           sparse_messages.py all-gathers and applies their messages
+
+Leader SGD and the other methods are in `research/sync/`.
 
 Shared by all methods:
 

@@ -468,7 +468,7 @@ class Leader(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous Leader SGD rule. Collective."""
-        from hpctrain.sync.leader import build_leader_sgd_rule
+        from hpctrain.research.sync.leader import build_leader_sgd_rule
 
         return build_leader_sgd_rule(self, context)
 
@@ -498,7 +498,10 @@ class Elastic(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the synchronous or asynchronous elastic averaging rule. Collective."""
-        from hpctrain.sync.elastic_averaging import AsyncElasticAveragingRule, ElasticAveragingRule
+        from hpctrain.research.sync.elastic_averaging import (
+            AsyncElasticAveragingRule,
+            ElasticAveragingRule,
+        )
 
         if self.asynchronous:
             return AsyncElasticAveragingRule(self.period, self.beta / context.members.size, context)
@@ -531,7 +534,7 @@ class Downpour(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the rule that runs DOWNPOUR, asynchronous parameter-server SGD. Collective."""
-        from hpctrain.sync.downpour import DownpourRule
+        from hpctrain.research.sync.downpour import DownpourRule
 
         return DownpourRule(self, context)
 
@@ -563,7 +566,7 @@ class Gossip(RuleTable):
     @classmethod
     def _check_doubly_stochastic(cls, matrix: list[list[float]] | None) -> list[list[float]] | None:
         if matrix is not None:
-            from hpctrain.sync.gossip_mixing import check_mixing_matrix
+            from hpctrain.research.sync.gossip_mixing import check_mixing_matrix
 
             if any(len(row) != len(matrix) for row in matrix):
                 raise ValueError("a mixing matrix must be square, with a row per replica")
@@ -584,7 +587,7 @@ class Gossip(RuleTable):
         Raises:
             ConfigError: `matrix` is for another number of replicas.
         """
-        from hpctrain.sync.gossip import GossipRule
+        from hpctrain.research.sync.gossip import GossipRule
 
         self.require_replicas(context.members.size)
         return GossipRule(self, context)
@@ -623,7 +626,7 @@ class FedAware(RuleTable):
 
     def build(self, context: RuleContext) -> Rule:
         """Create the rule that combines the model replicas' updates by FedAWARE. Collective."""
-        from hpctrain.sync.fedaware import FedAwareRule
+        from hpctrain.research.sync.fedaware import FedAwareRule
 
         return FedAwareRule(self, context)
 
@@ -706,7 +709,7 @@ class Qsparse(RuleTable):
         Raises:
             ConfigError: the model is not float32.
         """
-        from hpctrain.sync.qsparse import QsparseLocalSgdRule
+        from hpctrain.research.sync.qsparse import QsparseLocalSgdRule
 
         return QsparseLocalSgdRule(self, context)
 

@@ -45,6 +45,7 @@ class EarlyStopping:
         self._contradicts_loss = False
         """True if an evaluation since the best one had the lowest loss and the worst metric."""
         self._has_warned = False
+        self._is_first_evaluation = False
 
     @property
     def goal(self) -> str:
@@ -83,6 +84,7 @@ class EarlyStopping:
         if step == self._last_eval_step:
             return step == self.step
         value = results[self._name]
+        self._is_first_evaluation = self.value is None
         self._last_eval_step = step
         self.metric = self._configured_metric
         self._compare_with_loss(results["loss"], self._sign * value)
@@ -112,11 +114,17 @@ class EarlyStopping:
         A single evaluation without improvement may be noise, so it triggers the warning only if it
         is the run's last evaluation (`is_last`).
         """
+        other, sign = ("lower", "-") if self._sign > 0 else ("higher", "")
+        has_known_direction = self.metric in _KNOWN_DIRECTIONS
+        if self._is_first_evaluation and self._has_reached_target() and not has_known_direction:
+            return (
+                f"the first evaluation has reached evaluate.target already, as {self.goal} counts. "
+                f'If {other} is better, write keep_best = "{sign}{self._name}"'
+            )
         is_persistent = is_last or self.evals_since_best > 1
         if self._has_warned or not (self._contradicts_loss and is_persistent):
             return ""
         self._has_warned = True
-        other, sign = ("lower", "-") if self._sign > 0 else ("higher", "")
         stops = ", and early stopping counts from there" if self._patience else ""
         return (
             f'evaluate.keep_best = "{self.metric}" keeps {self.goal}, but {self._name} gets '

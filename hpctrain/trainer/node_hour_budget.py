@@ -10,17 +10,20 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from hpctrain.batch import Replay
 from hpctrain.batch.batch_size_controller import NextBatchSizeDecision
 from hpctrain.batch.budget_lr_schedule import LrDecaySegment, NodeHourBudgetLrSchedule
-from hpctrain.batch.replay_policy import RecordedBatchDecision, load_recorded_batch_sizes
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.config.run_config import Run
 from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_node_hours, parse_node_hour_budget
+
+if TYPE_CHECKING:
+    from hpctrain.research.batch.replay_policy import RecordedBatchDecision
 
 
 class NodeHourBudget:
@@ -45,6 +48,8 @@ class NodeHourBudget:
         self._plan: list[RecordedBatchDecision] | None = None
         """The decisions of a recorded run that is being replayed; otherwise None."""
         if isinstance(run.batch, Replay) and run.batch.replays:
+            from hpctrain.research.batch.replay_policy import load_recorded_batch_sizes
+
             self._plan = [
                 line for line in load_recorded_batch_sizes(run.batch) if line.lr_height is not None
             ]

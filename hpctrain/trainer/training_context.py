@@ -42,7 +42,6 @@ from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.loss_probe import probe_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
-from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
 from hpctrain.params.ema import EmaWeights
@@ -192,9 +191,11 @@ class TrainingContext:
             return ""
         if not any(layer.training for layer in self._batchnorm_layers()):
             return ""
+        can_drop = self.config.data.partition == "iid" and not self.config.is_asynchronous
+        remedy = "set data.drop_last = true" if can_drop else "choose another batch.batch_global"
         return (
             f"the last batch of an epoch has only {size} of {planned} samples. Batch normalization "
-            "gets poor statistics from so few, which can spoil the model; set data.drop_last = true"
+            f"gets poor statistics from so few, which can spoil the model; {remedy}"
         )
 
     def _probe_loss(self) -> TrainingTerms:
@@ -209,7 +210,9 @@ class TrainingContext:
         share = max(batch.batch_global // self.comm.size, 1)
         pass_size = min(batch.micro_for(self.comm.size) or share, share)
         self.flat.train()
-        probe = probe_loss(module, self.data, pass_size, is_split=pass_size < batch.largest)
+        probe = probe_loss(
+            module, self.data, pass_size, self.autocast, is_split=pass_size < batch.largest
+        )
         self.warnings += probe.warnings
         return TrainingTerms(self.comm.broadcast_json(probe.term_names), self.device)
 
@@ -362,6 +365,8 @@ class TrainingContext:
         heartbeat = partial(self.send_watchdog_heartbeat, "measure")
 
         def exact_diversity() -> float:
+            from hpctrain.research.noise.full_dataset_diversity import measure_diversity
+
             return measure_diversity(self.flat, self.spec, train, self.comm, tell=heartbeat).b_s
 
         return BatchController(

@@ -17,7 +17,13 @@ from hpctrain.verify import run_user_script, training_trace
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.trace_recorder import ScriptRecorder
 
-_LOSSY_MODULES = "delayed_allreduce", "int4_allreduce", "powersgd", "quantize", "topk.topk_exchange"
+_LOSSY_MODULES = (
+    "hpctrain.exchange.int4_allreduce",
+    "hpctrain.exchange.topk.topk_exchange",
+    "hpctrain.research.exchange.delayed_allreduce",
+    "hpctrain.research.exchange.powersgd",
+    "hpctrain.research.exchange.quantize",
+)
 """Modules of the gradient exchanges that compress or delay the gradient."""
 _TRACKING_MODULES = (
     "hpctrain.custom_loop.resume.resume_manager",
@@ -38,7 +44,7 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
     size = launch.size or 1
 
     def finish() -> None:
-        recorder.trace.lossy |= any(f"hpctrain.exchange.{m}" in sys.modules for m in _LOSSY_MODULES)
+        recorder.trace.lossy |= any(name in sys.modules for name in _LOSSY_MODULES)
         try:
             training_trace.save_atomic(recorder.batches, folder / f"batches-{rank}")
         except Exception as error:  # pickling the script's own classes can raise anything

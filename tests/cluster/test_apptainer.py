@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
-import shutil
 import sys
 from pathlib import Path
 
 import pytest
 from pbs_fake import Pbs
 
+from hpctrain.config.example_configs import render_example_config
 from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
 from tests.cluster.images.build import Image, image
@@ -108,8 +108,7 @@ def test_run_with_all_methods_resumes_on_half_the_ranks(
     slurm: Slurm, site: Site, built: Image
 ) -> None:
     """All methods train on 4 nodes with 2 ranks each, and then with 1 rank each."""
-    for name in ("flagship.toml", "fashion-cnn.toml"):
-        shutil.copy(ROOT / "configs" / name, site.folder)
+    (site.folder / "flagship.toml").write_text(render_example_config("flagship"))
     run = site.folder / "runs/flagship"
     # `measure` is on, so that a machine with few cores measures as often as any other.
     settings = (

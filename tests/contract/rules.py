@@ -12,11 +12,11 @@ from torch import nn
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync.fedaware import min_norm_convex_weights
+from hpctrain.research.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.state import State, shard_bounds
 from hpctrain.sync import Average, Elastic, FedAware, Gossip, Leader, Nesterov, Qsparse, SlowMo
 from hpctrain.sync.config import RuleTable
-from hpctrain.sync.fedaware import min_norm_convex_weights
-from hpctrain.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo

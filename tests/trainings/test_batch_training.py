@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from hpctrain.errors import ConfigError
-from hpctrain.noise.epoch_diversity import EpochDiversity
 from hpctrain.noise.noise_history import NoiseMeasurementThrottle
+from hpctrain.research.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.trainer import training_context
 from hpctrain.transport.failure_detection.watchdog import Watchdog

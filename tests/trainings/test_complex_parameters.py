@@ -16,8 +16,8 @@ from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.noise.grad_norms import GradNormMeter
 from hpctrain.noise.optimizer_metric import OptimizerMetric
-from hpctrain.noise.per_sample_gradients import PerSample
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.noise.per_sample_gradients import PerSample
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

@@ -23,7 +23,7 @@ from tests.support.data_files import write_cifar
 from tests.support.tiny_pretrained import overrides_for, save_tiny_model, save_tiny_resnet
 
 ROOT = Path(__file__).resolve().parents[2]
-CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
+CONFIGS = sorted((ROOT / "configs").rglob("*.toml"))
 BUILTIN_DATA = {"digits", "synthetic"}
 
 

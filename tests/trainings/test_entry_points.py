@@ -15,11 +15,11 @@ import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Dense
 from hpctrain.exchange.topk import Topk
+from hpctrain.research.sync.leader import Leader
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.model_export import export_model
 from hpctrain.runs.status_text import format_status
 from hpctrain.sync.average import Average
-from hpctrain.sync.leader import Leader
 from hpctrain.transport.threads import RankError, run_threads
 
 EPOCHS, N = 8, 64

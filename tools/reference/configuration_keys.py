@@ -43,6 +43,13 @@ SECTIONS = {
 }
 """The subject of each section, and the page that explains it."""
 _SPELLINGS = {name: alias for alias, name in SECTION_ALIASES.items()} | {"quantise": "quantize"}
+_RESEARCH_KINDS = {
+    *("Leader", "Elastic", "Downpour", "Gossip", "FedAware", "Qsparse", "SparseLoCo"),
+    *("PowerSgd", "Quantize", "Delayed"),
+    *("AdaBatch", "Seesaw", "DiveBatch", "NormTest", "Cosine", "Goodput", "Replay", "CustomBatch"),
+    *("Sam", "Spectral", "Wasserstein", "Noise"),
+}
+"""The configuration classes of the kinds that are implemented in hpctrain/research/."""
 _SELECTOR = r'\[+[\w.]+\]+ kind = "[^"]+"'
 _load_schema = cache(config_json_schema)
 
@@ -134,6 +141,8 @@ def _section(label: str, key: Schema) -> list[str]:
             summary = "A custom method (docs/development/add-a-method.md)."
         if kind.get("additionalProperties"):
             summary += " A custom class can define additional keys."
+        if kind["title"] in _RESEARCH_KINDS:
+            summary += " This is a research feature."
         blocks += [f"### {_kind_heading(label, kind)}", md.paragraph(summary)]
         blocks += _kind_keys(label, kind, names, kinds)
     return blocks

@@ -8,10 +8,10 @@ from unittest.mock import patch
 import torch
 
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
-from hpctrain.compress.int4 import fused_codec as int4_fused
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import DenseExchange
+from hpctrain.research.exchange import fused_codec as int4_fused
 from hpctrain.transport.nccl_reducer import NcclReducer
 
 

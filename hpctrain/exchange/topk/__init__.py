@@ -48,7 +48,7 @@ A name's suffix gives its length: _P all parameters, _N a shard or bucket, _K th
 
 A new sparse collective subclasses `SparseCollective` and is listed in `gradient_shards.KINDS`.
 An exchange that is not top-k goes into the parent package, `hpctrain.exchange`. For the top k of
-the parameters' change over several local steps, see `sync/qsparse.py`.
+the parameters' change over several local steps, see `research/sync/qsparse.py`.
 """
 
 from __future__ import annotations

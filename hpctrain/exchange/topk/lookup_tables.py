@@ -3,7 +3,7 @@
 A module's class cannot tell: a plain parameter may be indexed, an `nn.Embedding` may also serve as
 the output layer, which gives every row a gradient, and a linear layer may get one-hot inputs. The
 weights of an input that is absent from a batch get no gradient, or only that of a penalty, which
-is the same on all ranks.
+is the same on all ranks, up to a common factor.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ _MIN_UNTOUCHED_ROWS = 0.1
 _MIN_UNTOUCHED_COLUMNS = 0.8
 """The inactive units before a linear layer leave a smaller share of its columns untouched."""
 _ROUNDING = 1e-5
-_MIN_ELEMENTS_OF_DIRECTION = 8
+_CLEAR_DIFFERENCE = 1e-2
+"""Relative differences between two ranks' norms."""
 
 
 class LookupTableFinder:
@@ -40,22 +41,22 @@ class LookupTableFinder:
         # The zero rows of a linear layer belong to inactive units.
         layers = (module for module in flat.module.modules() if isinstance(module, nn.Linear))
         linear = {parameter for layer in layers for parameter in layer.parameters()}
-        self._directions: dict[tuple[int, int], Tensor] = {}
-        """A number for the gradient's direction in each row or column; NaN where it is zero."""
+        self._norms: dict[tuple[int, int], Tensor] = {}
+        """The gradient's L1 norm in each row or column, by position and `ROWS` or `COLUMNS`."""
         for position in positions:
             shape = flat.shapes[position]
             if len(shape) == 2:
                 kinds = (COLUMNS,) if flat.parameters[position] in linear else (COLUMNS, ROWS)
                 for kind in kinds:
                     length = shape[0] if kind == ROWS else shape[1]
-                    self._directions[position, kind] = flat.grads_P.new_full((length,), torch.nan)
+                    self._norms[position, kind] = flat.grads_P.new_zeros(length)
 
     def observe(self, positions: Sequence[int], borrowed: Mapping[int, Tensor]) -> None:
         """Look at gradients that are complete, but not summed yet. Local.
 
         `borrowed` holds those that lie in DDP's buckets.
         """
-        for position, kind in self._directions:
+        for position, kind in self._norms:
             if position not in positions:
                 continue
             gradient_N = borrowed.get(position)
@@ -64,18 +65,20 @@ class LookupTableFinder:
                 ((_, gradient_N),) = self._flat.gradient_parts(region.start, region.stop)
             gradient_RC = gradient_N.view(self._flat.shapes[position][0], -1)
             axis = 1 if kind == ROWS else 0
-            self._directions[position, kind] = _describe_directions(gradient_RC, axis)
+            norms_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
+            # A gradient that has overflowed counts as none.
+            self._norms[position, kind] = norms_L.where(norms_L.isfinite().all(), 0.0)
 
     def find(self, comm: Communicator, known: Mapping[int, int]) -> dict[int, int]:
         """Return `ROWS` or `COLUMNS` for each table, given those `known` before. Collective."""
-        keys = [key for key in self._directions if self.finds_rare_inputs or key[1] == ROWS]
+        keys = [key for key in self._norms if self.finds_rare_inputs or key[1] == ROWS]
         if not keys:
             return {}
-        own_F = torch.cat([self._directions[key].float() for key in keys]).cpu().numpy()
+        own_F = torch.cat([self._norms[key].float() for key in keys]).cpu().numpy()
         first_F = own_F.copy()
         if self.finds_rare_inputs:
             comm.broadcast(first_F, 0)
-        cuts = np.cumsum([len(self._directions[key]) for key in keys])[:-1]
+        cuts = np.cumsum([len(self._norms[key]) for key in keys])[:-1]
         parts = zip(keys, np.split(own_F, cuts), np.split(first_F, cuts), strict=True)
         shares_M = np.array([_find_untouched_share(own, first) for _, own, first in parts])
         if self.finds_rare_inputs and comm.rank == 0 and comm.size > 1:
@@ -93,24 +96,19 @@ class LookupTableFinder:
         return tables
 
 
-def _describe_directions(gradient_RC: Tensor, axis: int) -> Tensor:
-    """Return a number for each row or column that other samples would change; NaN if it is zero."""
-    total_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
-    if gradient_RC.shape[axis] >= _MIN_ELEMENTS_OF_DIRECTION:
-        # This ratio does not depend on the rank's share of the batch.
-        directions_L = total_L / torch.linalg.vector_norm(gradient_RC, torch.inf, axis)
-    else:
-        directions_L = total_L.where(total_L > 0, torch.nan)
-    # A gradient that has overflowed counts as none.
-    result_L: Tensor = directions_L.where(total_L.isfinite().all(), torch.nan)
-    return result_L
-
-
 def _find_untouched_share(own_L: np.ndarray, first_L: np.ndarray) -> float:
-    """Return the share of directions that are zero, or else of those that equal rank 0's."""
-    is_zero_L = np.isnan(own_L)
-    is_shared_L = np.isclose(own_L, first_L, rtol=_ROUNDING, atol=0.0)
-    # All are equal on rank 0 itself, and on a rank that has the same samples.
-    if (is_zero_L | is_shared_L).all():
+    """Return the share of a rank's norms that are zero, or that match those of rank 0."""
+    is_zero_L = own_L == 0
+    in_both_L = ~is_zero_L & (first_L > 0)
+    if not in_both_L.any():
         return float(is_zero_L.mean())
-    return float((is_zero_L | is_shared_L).mean())
+    ratios_K = own_L[in_both_L] / first_L[in_both_L]
+    # The median is the common factor if most are untouched. It is 1 for equal shares of the batch.
+    n_matching = 0
+    for factor in (np.median(ratios_K), 1.0):
+        differences_K = np.abs(ratios_K / factor - 1)
+        # Rank 0 itself, and a rank with the same samples, have no touched ones to tell apart.
+        if (differences_K > _CLEAR_DIFFERENCE).any():
+            n_equal = np.count_nonzero(differences_K < _ROUNDING)
+            n_matching = max(n_matching, n_equal - 1)  # one may be the median itself
+    return float(is_zero_L.sum() + n_matching) / len(own_L)

@@ -1,7 +1,4 @@
-"""Decides for each bucket and step how many elements top-k sends, or that the bucket is dense.
-
-It also measures the network's latency and bandwidth for density tuning.
-"""
+"""Decides for each bucket and step how many elements top-k sends, or that the bucket is dense."""
 
 from __future__ import annotations
 
@@ -13,68 +10,19 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
-from hpctrain.exchange.topk.density_cost_model import Compressor, StepTimeCostModel
-from hpctrain.exchange.topk.density_schedule import DensityTuner
-from hpctrain.exchange.topk.gradient_shards import GradientShards, MessageSizes
+from hpctrain.exchange.topk.gradient_shards import GradientShards
 from hpctrain.state import Counter
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator import AsyncOpHandle
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
+    from hpctrain.research.exchange.density_tuner import DensityTuner
 
-_PROBE_REPEATS = 5
-_PROBE_BYTES = 1 << 17
 _MAX_SAMPLES = 1 << 16
 """About how many elements of a large shard the density tuner looks at."""
 _TIMED_STEPS = 5
 """Number of steps that measure the compute time, before tuning for seconds begins."""
-
-
-def measure_network_cost_model(
-    comm: Communicator, sizes: MessageSizes, coding: SparseEncoding, compute_s: float = 0.0
-) -> StepTimeCostModel:
-    """Measure the network's latency and bandwidth, to predict step time from message size.
-
-    The returned cost model is used to tune the top-k density. Collective.
-
-    The result is identical on all ranks.
-
-    Args:
-        comm: One rank per sender; it runs a few all-gathers of 128 KiB per rank.
-        sizes: The sparse collective's message sizes, which say how often each payload bit is sent.
-        coding: The wire format of the elements.
-        compute_s: Step time that communication does not overlap; the maximum over ranks is used.
-    """
-    if comm.size == 1:
-        return StepTimeCostModel(latency_s=0.0, seconds_per_bit=0.0, compute_s=compute_s)
-    # A tiny message measures the latency. The extra time of a large message is transfer time.
-    tiny_s = _time_allgather(comm, 8)
-    large_s = _time_allgather(comm, _PROBE_BYTES)
-    timings = np.array([tiny_s, max(large_s - tiny_s, 0.0), compute_s])
-    comm.allreduce(timings, "max")
-    latency_s, transfer_s, compute_s = timings.tolist()
-    per_byte_s = transfer_s / (_PROBE_BYTES * (comm.size - 1))
-
-    k = 1000  # any count will do, because it cancels out
-    payload_bytes = k * coding.bytes_per_element()
-    times_sent = sizes.sent_bytes(comm.size, coding, k) / payload_bytes
-    per_payload_bit_s = per_byte_s * times_sent / 8
-    return StepTimeCostModel(latency_s, per_payload_bit_s, compute_s)
-
-
-def _time_allgather(comm: Communicator, nbytes: int) -> float:
-    """Return the median seconds of an all-gather of `nbytes` per rank. Collective."""
-    send = np.zeros(nbytes, np.uint8)
-    recv = np.zeros(nbytes * comm.size, np.uint8)
-    seconds = []
-    for _ in range(_PROBE_REPEATS):
-        comm.barrier()
-        began = time.perf_counter()
-        comm.iallgather(send, recv).wait()
-        seconds.append(time.perf_counter() - began)
-    return statistics.median(seconds)
 
 
 class SparseOrDenseSelector:
@@ -295,22 +243,6 @@ class TopkCountScheduler:
 
         Collective if the configured cost is "seconds", because the network is then measured.
         """
-        coding = self._config.coding
-        tune = self._config.tune
-        assert tune is not None
-        if tune.cost == "seconds":
-            comm = self._shards.senders.phase_comms[0]
-            step_time = measure_network_cost_model(comm, self._shards.sizes, coding, compute_s)
-        else:
-            step_time = StepTimeCostModel(0.0, 0.0)  # the costs "bits" and "packets" ignore it
+        from hpctrain.research.exchange.density_tuner import build_density_tuner
 
-        compressor: Compressor
-        if self._config.values == "sign":
-            compressor = "sign"
-            value_bits = 32  # the size of the single magnitude that all signs share
-        else:
-            compressor = "top"
-            value_bits = coding.value_bits
-        index_bits = 8 * coding.index_bytes
-        cost = tune.build_cost_model(step_time)
-        return DensityTuner(cost, tune.lowest, tune.highest, compressor, index_bits, value_bits)
+        return build_density_tuner(self._config, self._shards, compute_s)

@@ -15,7 +15,7 @@ With the groups {0, 1} and {2, 3}, for example, these ranks send to each other:
     3        0 -> 1,  2 -> 3             1 -> 3
 
 This file only plans the routes. These leaders are unrelated to those of Leader SGD
-(`sync/leader.py`), which are the replicas with the lowest loss.
+(`research/sync/leader.py`), which are the replicas with the lowest loss.
 """
 
 from __future__ import annotations

@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 
 from hpctrain.batch import Goodput
-from hpctrain.batch.batch_growth_guard import BatchGrowthGuard
-from hpctrain.batch.plateau import TEST_LOSSES, TEST_STEPS, WINDOW, PlateauTest
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH, PolicyInputs, StepTimes
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
+from hpctrain.research.batch.batch_growth_guard import BatchGrowthGuard
+from hpctrain.research.batch.plateau import TEST_LOSSES, TEST_STEPS, WINDOW, PlateauTest
 
 
 def losses(slope: float, seed: int = 0, count: int = WINDOW) -> list[tuple[int, float]]:

@@ -7,14 +7,14 @@ import pytest
 
 from hpctrain.batch import Goodput
 from hpctrain.batch.policy import PolicyInputs, StepTimes
-from hpctrain.batch.retreat import (
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
+from hpctrain.research.batch.retreat import (
     BACKOFF_FACTOR,
     BASELINE_LOSSES,
     RECENT_LOSSES,
     RECOVERY_STEPS,
     BatchIncreaseRollback,
 )
-from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from tests.support.batch_inputs import make_inputs, make_noise, make_times
 
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.batch.replay_policy import MAX_PLAN_BYTES, read_batch_plan_file
 from hpctrain.cli import main
 from hpctrain.data import ArrayFiles, Libsvm, NamedColumns, Text
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.research.batch.replay_policy import MAX_PLAN_BYTES, read_batch_plan_file
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import jsonl, reverse_line_reader
 from tests.support.data_files import load

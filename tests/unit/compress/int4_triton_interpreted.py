@@ -10,9 +10,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
-from hpctrain.compress.int4 import fused_codec as int4_fused
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.compress.int4.levels import CHUNK, THRESHOLDS
+from hpctrain.research.exchange import fused_codec as int4_fused
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 from tests.support.int4_training import CPU, train

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.compress.int4 import fused_codec as int4_fused
 from hpctrain.compress.int4.device_codec import Int4DeviceCodec
 from hpctrain.exchange import Dense
+from hpctrain.research.exchange import fused_codec as int4_fused
 from hpctrain.transport.threads import run_threads
 from tests.conftest import ROOT
 from tests.support.fake_gpu import one_gpu
@@ -47,7 +47,7 @@ def test_the_kernels_compile(target, tmp_path, monkeypatch):
     import triton
     from triton.backends.compiler import GPUTarget
 
-    from hpctrain.compress.int4 import codec_triton as int4_triton
+    from hpctrain.research.exchange import codec_triton as int4_triton
 
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
     for name, types in SIGNATURES.items():
@@ -93,7 +93,7 @@ def test_a_run_without_triton_says_so_and_trains(monkeypatch, capsys):
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         expected = train("torch")
-        monkeypatch.delitem(sys.modules, "hpctrain.compress.int4.codec_triton", raising=False)
+        monkeypatch.delitem(sys.modules, "hpctrain.research.exchange.codec_triton", raising=False)
         monkeypatch.setitem(sys.modules, "triton", None)
         assert train("triton") == expected
     assert capsys.readouterr().err.count("ModuleNotFoundError") == 1

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.cold]
 
 EVERY_ELEMENT_IS_A_CANDIDATE = """
 import numpy as np
-from hpctrain.compress.topk.sparse_rounds_numba import add_change_and_select
+from hpctrain.research.sync.sparse_rounds_numba import add_change_and_select
 
 for n in (1, 63, 64, 130):
     residual, center, params, values = np.ones((4, n), np.float32)

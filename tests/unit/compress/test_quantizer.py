@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from hpctrain.compress.quantizer import Quantizer
+from hpctrain.research.exchange.quantizer import Quantizer
 
 CODINGS = [("sign", 1), ("qsgd", 2), ("qsgd", 4), ("qsgd", 8)]
 LENGTHS = [0, 1, 31, 32, 100, 512, 70_001, 200_000]

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from hpctrain.compress.topk.by_chunk import count_chunked_topk, select_topk_by_chunk
+from hpctrain.research.sync.by_chunk import count_chunked_topk, select_topk_by_chunk
 
 
 def by_sorting(x_N, chunk, density):

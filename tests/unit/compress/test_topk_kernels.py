@@ -9,12 +9,12 @@ from contract import rules
 
 from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk import select_numba as topk_select_numba
-from hpctrain.compress.topk import sparse_rounds_numba
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
-from hpctrain.compress.topk.by_chunk import add_change_and_select_by_chunk
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import TopkSelector
-from hpctrain.sync import Qsparse, qsparse
+from hpctrain.research.sync import qsparse, sparse_rounds_numba
+from hpctrain.research.sync.by_chunk import add_change_and_select_by_chunk
+from hpctrain.sync import Qsparse
 from hpctrain.transport.threads import run_threads
 
 KERNELS = ("numpy", "numba")

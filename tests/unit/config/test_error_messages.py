@@ -31,7 +31,6 @@ from hpctrain.analysis.experiment_trackers import ExperimentTracker, upload_run_
 from hpctrain.analysis.plan.network import load_measured_link, parse_network_link
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_run_history
-from hpctrain.batch.replay_policy import read_batch_plan_file
 from hpctrain.compat import stored_config
 from hpctrain.config.loader import load_config as load_config
 from hpctrain.data import ArrayFiles, CifarBinary, Idx, ImageFolder, Libsvm, Text
@@ -42,6 +41,7 @@ from hpctrain.launch import container_image, job_monitor, job_spec
 from hpctrain.launch.site_profile import load_site_profile
 from hpctrain.launch.sweep_grid import expand_search_grid
 from hpctrain.models.warm_start import load_initial_weights
+from hpctrain.research.batch.replay_policy import read_batch_plan_file
 from hpctrain.runs import environment_info, status_text
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_format_versions

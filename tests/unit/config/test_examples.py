@@ -22,7 +22,7 @@ from hpctrain.data.required_files import example_dataset_name
 from hpctrain.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[3]
-CONFIGS = sorted((ROOT / "configs").glob("*.toml"))
+CONFIGS = sorted((ROOT / "configs").rglob("*.toml"))
 
 
 @pytest.fixture(autouse=True)
@@ -122,7 +122,12 @@ def test_check_warns_of_missing_data_without_torch():
         "print(run(sys.argv[1:]), run([*sys.argv[1:], '--ranks=2']), run(['data', 'digits']), "
         "{'torch', 'mpi4py'} & set(sys.modules))"
     )
-    argv = ["check", "configs/flagship.toml", "--set", f"data.root={Path.cwd()}"]
+    argv = [
+        "check",
+        "configs/research/superseded/flagship.toml",
+        "--set",
+        f"data.root={Path.cwd()}",
+    ]
     done = subprocess.run(
         [sys.executable, "-c", code, *argv], cwd=ROOT, capture_output=True, text=True, timeout=60
     )
@@ -208,3 +213,16 @@ def test_a_wheel_built_from_the_sdist_has_the_examples(tmp_path):
     with zipfile.ZipFile("hpctrain-1-py3-none-any.whl") as wheel:
         for path in CONFIGS:
             assert wheel.read(f"{link}/{path.name}") == path.read_bytes()
+
+
+@pytest.mark.parametrize("name", ["fashion-lsgd", "flagship", "gpt-flagship"])
+def test_the_old_path_of_a_moved_example_works_only_in_a_checkout(name, tmp_path):
+    old_path = ROOT / "configs" / f"{name}.toml"
+    expected = load_config(example_configs.list_example_configs()[name]).run
+    assert load_config(old_path).run == expected
+    (tmp_path / f"{name}.toml").write_text(f'base = "{old_path}"')
+    assert load_config(tmp_path / f"{name}.toml").run == expected
+
+    shutil.copytree(ROOT / "configs", tmp_path / "configs")
+    with pytest.raises(ConfigError, match="no such file"):
+        load_config(tmp_path / "configs" / f"{name}.toml")

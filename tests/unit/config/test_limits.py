@@ -12,7 +12,6 @@ from pathlib import Path
 import pandas
 import pytest
 
-from hpctrain.batch.replay_policy import MAX_PLAN_BYTES
 from hpctrain.cli import shared_options as cli_options
 from hpctrain.config import size_limits
 from hpctrain.config.loader import load_config, load_config_from_dict, parse_cli_overrides
@@ -31,6 +30,7 @@ from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.launch import job_spec, submit_options, sweep_grid
 from hpctrain.launch.pip_requirements import MAX_REQUIREMENTS_BYTES
 from hpctrain.launch.site_profile import load_site_profile
+from hpctrain.research.batch.replay_policy import MAX_PLAN_BYTES
 from hpctrain.runs import size_limited_read
 from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.units import format_memory, parse_duration_s

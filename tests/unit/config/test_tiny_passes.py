@@ -35,7 +35,7 @@ def train(folder: Path, *overrides: str) -> None:
 
 
 def test_every_example_with_a_policy_sets_micro_batch() -> None:
-    for path in EXAMPLES_DIR.glob("*.toml"):
+    for path in EXAMPLES_DIR.rglob("*.toml"):
         batch = load_config(path).run.batch
         assert batch.micro_batch or not batch.adaptive, path.name
 

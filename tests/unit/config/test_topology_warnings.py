@@ -143,7 +143,7 @@ def test_a_saved_run_may_keep_noise_measurement_with_asynchronous_training():
 
 def test_the_startup_summary_lists_the_methods_and_warns_of_ineffective_ones(tmp_path, capfd):
     text = (
-        (CONFIGS / "full-qsparse.toml")
+        (CONFIGS / "research/superseded/full-qsparse.toml")
         .read_text()
         .replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
     )

@@ -15,8 +15,8 @@ from torch.nn.utils.rnn import pack_sequence, pad_sequence
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import CustomData
 from hpctrain.data.loading.opaque_batch import OpaqueBatch
-from hpctrain.noise.full_dataset_diversity import measure_diversity
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.noise.full_dataset_diversity import measure_diversity
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

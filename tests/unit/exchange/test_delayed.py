@@ -11,8 +11,8 @@ from torch import nn
 from hpctrain.custom_loop.attach import attach
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Delayed
-from hpctrain.exchange.delayed_allreduce import DelayedAllreduceExchange
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.exchange.delayed_allreduce import DelayedAllreduceExchange
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
 

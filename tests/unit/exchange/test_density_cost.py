@@ -8,7 +8,8 @@ from pydantic import ValidationError
 
 from hpctrain.exchange import Topk
 from hpctrain.exchange.config import Tuned
-from hpctrain.exchange.topk.density_cost_model import (
+from hpctrain.exchange.topk.density_schedule import DensityWarmup
+from hpctrain.research.exchange.density_cost_model import (
     BitsCostModel,
     PacketCostModel,
     StepTimeCostModel,
@@ -16,7 +17,7 @@ from hpctrain.exchange.topk.density_cost_model import (
     guaranteed_loss_decrease,
     payload_bits,
 )
-from hpctrain.exchange.topk.density_schedule import DensityTuner, DensityWarmup
+from hpctrain.research.exchange.density_tuner import DensityTuner
 
 COMPRESSORS = ["top", "sign", "stochastic"]
 

@@ -58,9 +58,9 @@ def test_tables_are_found_and_restored_unless_the_run_began_without(began_withou
                 exchange.load_state(state)
             for step in range(12):
                 optimizer.zero_grad()
-                model(
-                    torch.arange(4) + step + comm.rank, uses_late=step > 0 and comm.rank == 1
-                ).backward()
+                ids = torch.arange(4) + step + comm.rank
+                loss = model(ids, uses_late=step > 0 and comm.rank == 1)
+                (loss * (1 + comm.rank)).backward()  # as with unequal shares of the batch
                 optimizer.step()
             state = exchange.state()
             exchange.adam_rule.tables = {}

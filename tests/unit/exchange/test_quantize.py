@@ -7,9 +7,9 @@ import pytest
 from contract.rig import ExchangeCase, ExchangeRig, assert_close, gradient, train
 from pydantic import ValidationError
 
-from hpctrain.compress.quantizer import Quantizer
 from hpctrain.errors import ConfigError
 from hpctrain.exchange import Quantize
+from hpctrain.research.exchange.quantizer import Quantizer
 from hpctrain.transport.threads import run_threads
 
 SIZES = [1, 2, 3, 4, 8]

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.noise.gradient_diversity import (
+from hpctrain.research.noise.gradient_diversity import (
     GradientDiversity,
     PerSampleGradientStats,
     effective_rank,

@@ -7,8 +7,8 @@ import math
 import pytest
 import torch
 
-from hpctrain.noise.epoch_diversity import EpochDiversity
-from hpctrain.noise.gradient_diversity import gradient_diversity_of_matrix
+from hpctrain.research.noise.epoch_diversity import EpochDiversity
+from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
 
 
 class NoisyLogistic:

@@ -13,7 +13,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Cnn, Gpt, Logistic, Mlp, Resnet20
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.noise.per_sample_gradients import PerSample
+from hpctrain.research.noise.per_sample_gradients import PerSample
 
 VECTORS = Spec("classification", (12,), "float32", 3)
 IMAGES = Spec("classification", (1, 16, 16), "float32", 4)

@@ -122,7 +122,9 @@ def all_imports() -> list[Import]:
 
 
 def layer_of(dotted: str) -> str:
-    return COMPAT_LAYERS.get(dotted) or dotted.removeprefix("hpctrain.").split(".")[0]
+    """Return a module's layer. Each subpackage of research/ is in the layer of its name."""
+    name = dotted.removeprefix("hpctrain.").removeprefix("research.")
+    return COMPAT_LAYERS.get(dotted) or name.split(".")[0]
 
 
 def module_of(file: Path) -> str:
@@ -136,6 +138,9 @@ def layering_error(statement: Import) -> str | None:
     if statement.target == "hpctrain":
         version = statement.text in ("import hpctrain", "from hpctrain import __version__")
         return None if version else "takes from the package what only its users may"
+    is_research = PACKAGE / "research" in statement.file.parents
+    if statement.target.startswith("hpctrain.research") and statement.loads and not is_research:
+        return "import research only in the function that selects it"
     importer, imported = layer_of(module_of(statement.file)), layer_of(statement.target)
     if importer == imported == "custom_loop":
         upper, lower = (
@@ -175,6 +180,8 @@ def test_modules_import_only_from_lower_layers():
     ("file", "target"),
     [
         ("errors.py", "hpctrain.cli"),
+        ("trainer/trainer.py", "hpctrain.research.batch.goodput"),
+        ("research/batch/goodput.py", "hpctrain.trainer.trainer"),
         ("compat/kept_settings.py", "hpctrain.state"),
         ("clock.py", "hpctrain.compat.stored_config"),
         ("custom_loop/track.py", "hpctrain.trainer.trainer"),
@@ -232,7 +239,7 @@ def test_only_the_transport_package_imports_mpi4py_and_horovod():
 
 def test_every_top_level_name_has_a_layer():
     names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
-    assert names == {*LAYERS, "__init__"}
+    assert names == {*LAYERS, "__init__", "research"}
     inside = {path.stem for path in (PACKAGE / "custom_loop").glob("[!_]*")}
     assert inside == set(LOOP_LAYERS)
 
@@ -338,7 +345,7 @@ def test_implementations_import_their_config_only_for_types():
         } & reachable
     assert importers == {
         "hpctrain.sync.average",  # documented as the place from which to import Average
-        "hpctrain.sync.leader",  # likewise for Leader
+        "hpctrain.research.sync.leader",  # likewise for Leader
         "hpctrain.data.required_files",  # dispatches on the config's class
         "hpctrain.optimizer.param_groups",  # likewise
     }
@@ -347,11 +354,9 @@ def test_implementations_import_their_config_only_for_types():
 def test_module_names_in_strings_exist():
     """A stale name in a comparison with `sys.modules` or a frame's module would fail silently."""
     from hpctrain.profiling import recording_limit
-    from hpctrain.verify import rank_entrypoint
 
     source = "".join(file.read_text() for file in FILES if file != PACKAGE / "__init__.py")
     names = set(re.findall(r'"(hpctrain(?:\.[a-z_0-9]+){2,})\.?"', source))
-    names |= {f"hpctrain.exchange.{name}" for name in rank_entrypoint._LOSSY_MODULES}
     names |= {name for name in recording_limit._UNSAFE_MODULES if name.startswith("hpctrain")}
     assert len(names) > 8
     assert not [name for name in names if not is_module(name)]

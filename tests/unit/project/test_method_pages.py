@@ -83,7 +83,7 @@ def test_metrics_named_in_the_method_pages_exist_in_the_metrics_log(page):
 
 
 def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_example(tmp_path):
-    (expected,) = load_config(DOCS.parents[1] / "configs/gpt-sparse.toml").run.sync
+    (expected,) = load_config(DOCS.parents[1] / "configs/research/gpt-sparse.toml").run.sync
     (tables,) = [text for text in blocks("local-sgd-and-diloco.md", "toml") if "sparseloco" in text]
     (tmp_path / "my.toml").write_text(REST + tables)
     (shown,) = load_config(tmp_path / "my.toml").run.sync

@@ -15,7 +15,7 @@ from hpctrain.compat.moved_names import MOVED
 
 PATHS = {
     f"hpctrain.{old}": f"hpctrain.{new}"
-    for old, new in (MOVED | {"stats.glm": "noise.glm"}).items()
+    for old, new in (MOVED | {"stats.glm": "research.noise.glm"}).items()
     if ":" not in old
 }
 """The current path by the old one, also for a module inside a moved package."""

@@ -71,7 +71,7 @@ def test_configurations_load(page, block, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for name, text in re.findall(r"```toml\n# ([\w-]+\.toml)\n(.*?)```", page.read_text(), re.S):
         Path(name).write_text(text)
-    for example in (ROOT / "configs").glob("*.toml"):
+    for example in (ROOT / "configs").rglob("*.toml"):
         if not Path(example.name).exists():
             Path(example.name).symlink_to(example)
     if re.search(r"^(scheduler|launcher|modules|setup|\[environment\])", block, re.M):

@@ -60,9 +60,11 @@ def test_pages_that_the_code_names_exist():
 
 
 def test_the_index_of_configurations_lists_every_current_file():
-    listed = re.findall(r"\]\(([\w-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
-    unlisted = [f"{name}.toml" for name in UNLISTED_EXAMPLES]
-    assert sorted(listed + unlisted) == sorted(path.name for path in ROOT.glob("configs/*.toml"))
+    listed = re.findall(r"\]\(([\w/-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
+    unlisted = [f"research/superseded/{name}.toml" for name in UNLISTED_EXAMPLES]
+    files = [path.relative_to(ROOT / "configs") for path in ROOT.glob("configs/**/*.toml")]
+    assert sorted(listed + unlisted) == sorted(map(str, files))
+    assert len(list(ROOT.glob("configs/*.toml"))) <= 22
 
 
 def test_the_index_of_benchmarks_lists_those_that_pages_name():

@@ -19,8 +19,8 @@ from hpctrain.exchange.topk import topk_exchange
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Noise, Sam, Spectral, Wasserstein
 from hpctrain.regularize.regularizers import Regularizer, RegularizerChain
-from hpctrain.regularize.sharpness_aware import SharpnessAwarePerturbation
-from hpctrain.regularize.spectral_penalty import power_iteration_step
+from hpctrain.research.regularize.sharpness_aware import SharpnessAwarePerturbation
+from hpctrain.research.regularize.spectral_penalty import power_iteration_step
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,

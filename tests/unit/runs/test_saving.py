@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from hpctrain.batch import replay_policy
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import ConfigError, NewerFormatError, WriteError
+from hpctrain.research.batch import replay_policy
 from hpctrain.runs import status_text
 from hpctrain.runs.checkpoint import checkpointer as checkpoint
 from hpctrain.runs.checkpoint import manifest, snapshot

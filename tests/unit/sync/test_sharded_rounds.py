@@ -15,6 +15,7 @@ from hpctrain.custom_loop.replicas import backup as replica_backup
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.optimizer import muon
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.sync import (
     Average,
     DiLoCo,
@@ -29,7 +30,6 @@ from hpctrain.sync import (
 )
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.transport import tensor_collectives
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import RankError, run_threads

@@ -5,10 +5,10 @@ import pytest
 import torch
 from contract import rules
 
-from hpctrain.compress.topk.by_chunk import select_topk_by_chunk
 from hpctrain.errors import ConfigError
+from hpctrain.research.sync.by_chunk import select_topk_by_chunk
+from hpctrain.research.sync.qsparse import auto_outer_lr
 from hpctrain.sync import Average, Downpour, Elastic, Gossip, Leader, Nesterov, Qsparse
-from hpctrain.sync.qsparse import auto_outer_lr
 from hpctrain.sync.rule_order import check_groups_nested, check_rule_order
 from hpctrain.transport.threads import run_threads
 

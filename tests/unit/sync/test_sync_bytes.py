@@ -12,6 +12,7 @@ from torch import nn
 from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.topk.sparse_codec import HEADER_BYTES
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.sync import (
     Average,
     Downpour,
@@ -24,7 +25,6 @@ from hpctrain.sync import (
     SlowMo,
 )
 from hpctrain.sync.config import RuleTable
-from hpctrain.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo

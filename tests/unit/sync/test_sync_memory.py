@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync.leader_election_score import TrainLossElectionScore
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
-from hpctrain.sync.leader_election_score import TrainLossElectionScore
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo

@@ -15,9 +15,9 @@ from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import CompactDataset
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync.fedaware import min_norm_convex_weights
+from hpctrain.research.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix
 from hpctrain.sync import Average, FedAware, Leader
-from hpctrain.sync.fedaware import min_norm_convex_weights
-from hpctrain.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import check_replicas_connected

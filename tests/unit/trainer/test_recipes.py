@@ -51,10 +51,23 @@ def contrastive(model, inputs, targets):
     return F.cross_entropy(logits, torch.arange(len(inputs)), reduction="none")
 
 
+def with_ragged_noise(model, inputs, targets):
+    """Draws a number of values that depends on the sample, as for the atoms of a molecule."""
+    sizes = [1 + int(7 * abs(row[0])) for row in inputs]
+    noise = torch.stack([torch.randn(size, generator=model.generator).sum() for size in sizes])
+    return squares(model, inputs + noise[:, None], targets).sum(1)
+
+
+def needing_five_samples(model, inputs, targets):
+    torch.arange(len(inputs)).topk(5)
+    return with_terms(model, inputs, targets)
+
+
 def remembering(model, inputs, targets):
     """Changes everything that a model can hold, and draws from every generator."""
     model.seen.append(len(inputs))
     model.calls += 1
+    model.weight_of_term *= 0.5
     model.teacher.data.mul_(0.5)
     noise = torch.randn(len(inputs), 4, generator=model.generator) + torch.rand(len(inputs), 4)
     noise += random.random() + NOISE.random()
@@ -71,6 +84,8 @@ LOSSES = {
     "collapsed": lambda model, inputs, targets: contrastive(model, inputs, 0 * targets),
     "noisy": lambda model, x, targets: squares(model, x + torch.randn_like(x), targets).sum(1),
     "remembering": remembering,
+    "ragged": with_ragged_noise,
+    "five": needing_five_samples,
     "triple": lambda *args: (squares(*args).sum(1), None, None),
     "nameless": lambda *args: {"total": squares(*args).sum(1)},
     "matrix": lambda *args: {"loss": squares(*args).sum(1), "errors": squares(*args)},
@@ -85,6 +100,7 @@ class Model(nn.Sequential):
         self.loss = loss
         self.seen = []
         self.calls = torch.zeros(())
+        self.weight_of_term = np.ones(1)
         self.teacher = nn.Parameter(torch.ones(()), requires_grad=False)
         self.generator = torch.Generator().manual_seed(0)
 
@@ -156,6 +172,16 @@ def test_the_terms_of_a_loss_are_averaged_like_the_loss(layout, tmp_path):
     assert cells["best force"] == cells["last force"] != cells["last training force"]
 
 
+def test_a_loss_that_needs_a_whole_pass_has_its_terms_logged(tmp_path):
+    train(tmp_path, loss="five", data={"drop_last": True})
+    assert lines(tmp_path)[0]["metrics"].keys() == {"energy", "force"}
+
+
+def test_a_target_that_is_reached_at_once_questions_the_direction(tmp_path):
+    train(tmp_path, evaluate={"keep_best": "force", "target": 0.05})
+    assert sum('write keep_best = "-force"' in text for text in notes(tmp_path)) == 1
+
+
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
@@ -182,7 +208,7 @@ def test_a_mistake_gets_a_message(tables, message, tmp_path):
         ("percent", "it lies outside 0 to 1"),
         ("contrastive", "depends on the other samples"),
         ("collapsed", "depends on the other samples"),
-        *((loss, "") for loss in ("terms", "accuracy", "mean", "noisy", "remembering")),
+        *((loss, "") for loss in ("terms", "accuracy", "mean", "noisy", "remembering", "ragged")),
     ],
 )
 def test_only_a_mistaken_loss_gets_one_warning(loss, warning, tmp_path):
@@ -198,6 +224,7 @@ def test_the_probe_leaves_the_model_and_the_generators_as_they_were(monkeypatch,
         model = trainer.ctx.flat.module
         held = model.seen, model.calls.item(), model.teacher.item(), model[1].running_mean.tolist()
         generators = model.generator.get_state().tolist(), NOISE.bit_generator.state
+        assert model.weight_of_term == 1
         first_steps.append([held, generators, model[1].training])
         raise ConfigError("stopped")
 

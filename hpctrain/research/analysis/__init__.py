@@ -1,0 +1,1 @@
+"""The measurements of `hpctrain calibrate` and `hpctrain diversity`."""

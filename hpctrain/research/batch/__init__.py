@@ -1,0 +1,1 @@
+"""Batch size policies other than the fixed size and the diversity policy."""

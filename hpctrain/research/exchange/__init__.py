@@ -1,0 +1,1 @@
+"""Gradient exchanges for research, density tuning and Triton kernels."""

@@ -1,0 +1,1 @@
+"""The exact gradient diversity, and DiveBatch's estimate of it."""

@@ -1,0 +1,1 @@
+"""Leader SGD and other synchronization methods for research."""
