@@ -31,6 +31,7 @@ nav:
       - Top-k and quantization: methods/gradient-compression.md
       - Local SGD, OrthoLoCo, DiLoCo and SparseLoCo: methods/local-sgd-and-diloco.md
       - Multi-leader groups: methods/multi-leader-groups.md
+      - Leader SGD (research): methods/leader-sgd.md
       - Adaptive batch size: methods/adaptive-batch-size.md
       - Gradient diversity: methods/gradient-diversity.md
   - Configurations:
@@ -63,6 +64,8 @@ nav:
       - Run folder: reference/run-folder.md
       - Support matrix and input limits: reference/support-matrix.md
       - Patched functions: reference/patched-functions.md
+      - Compatibility between releases: reference/compatibility.md
+      - Wrong results of earlier releases: reference/wrong-results.md
       - Glossary: reference/glossary.md
   - Benchmarks:
       - Main results: benchmarks/index.md
