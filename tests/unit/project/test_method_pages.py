@@ -71,7 +71,7 @@ def test_track_accepts_the_methods_of_a_script_on_a_page(code):
     [
         "ring-allreduce-and-horovod.md",
         "gradient-compression.md",
-        "multi-leader-groups.md",
+        "leader-sgd.md",
         "adaptive-batch-size.md",
     ],
 )
