@@ -1,4 +1,4 @@
-"""Measure the loss that five resumes from compact checkpoints cost configs/research/gpt-sparse.toml.
+"""Measure the loss that five resumes from compact checkpoints cost the example gpt-sparse.
 
     python -m benchmarks.convergence.compact_resumes [--seed 0]
 

@@ -133,7 +133,7 @@ def merge_config_layers(
 
 
 def _read_packaged_example(name: str) -> ConfigTree:
-    path = Path(__file__).with_name("examples") / f"research/superseded/{name}.toml"
+    path = follow_moved_example(Path(__file__).with_name("examples") / f"{name}.toml")
     return parse_toml(read_config_text(path), name)
 
 

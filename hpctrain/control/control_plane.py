@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from itertools import zip_longest
+from typing import Any
 
 import torch
 
@@ -385,7 +386,7 @@ def _steps_in_flight_after(step: int) -> tuple[int, int]:
 
 def _sums_from_logged_fields(values: list[float]) -> SummedStepStats:
     """Return sums that have these values in `_LOGGED_FIELDS`, and zeros elsewhere."""
-    by_name = dict(zip(_LOGGED_FIELDS, values, strict=True))
+    by_name: dict[str, Any] = dict(zip(_LOGGED_FIELDS, values, strict=True))
     return SummedStepStats(**by_name)
 
 

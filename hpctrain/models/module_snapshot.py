@@ -62,7 +62,8 @@ class _Snapshot:
     def __init__(self, module: nn.Module) -> None:
         self.restorers: list[Callable[[], object]] = []
         self.generator_readers: list[Callable[[], object]] = []
-        self._seen: set[int] = set()
+        self._seen: dict[int, object] = {}
+        """The visited objects, which are kept so that no other one gets their id."""
         self._buffers = {id(buffer) for buffer in module.buffers()}
         self._copied_bytes = 0
         self._package = type(module).__module__.partition(".")[0]
@@ -75,7 +76,7 @@ class _Snapshot:
     def _add(self, value: Any) -> None:
         if id(value) in self._seen:
             return
-        self._seen.add(id(value))
+        self._seen[id(value)] = value
         if isinstance(value, Tensor):
             self._add_tensor(value)
         elif isinstance(value, np.ndarray):
@@ -86,7 +87,7 @@ class _Snapshot:
             if not isinstance(value, tuple):
                 self.restorers.append(partial(_restore_items, value, items))
             if len(items) <= _MAX_SEARCHED_ITEMS:
-                for item in value.values() if isinstance(value, dict) else items:
+                for item in items:  # a dictionary's are pairs of a key and a value
                     self._add(item)
         elif isinstance(value, nn.Module | SimpleNamespace | Optimizer) or self._is_users(value):
             self._add(vars(value))
@@ -104,8 +105,8 @@ class _Snapshot:
         self.restorers.append(partial(_restore_tensor, tensor, tensor.data, values))
 
     def _add_generator(self, value: Any) -> None:
-        read: Callable[[], Any]
-        write: Callable[[Any], object]
+        read: Any
+        write: Any
         if isinstance(value, torch.Generator | np.random.RandomState):
             read, write = value.get_state, value.set_state
         elif isinstance(value, np.random.Generator):
@@ -116,7 +117,8 @@ class _Snapshot:
         else:
             return
         self.generator_readers.append(read)
-        self.restorers.append(partial(write, read()))
+        state = read()
+        self.restorers.append(lambda: write(state))
 
     def _may_copy(self, n_bytes: int) -> bool:
         fits = self._copied_bytes + n_bytes <= _MAX_COPIED_BYTES

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import math
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
 
 import numpy as np
@@ -67,7 +67,7 @@ class SparseAdamWOptimizer(AdamWOptimizer):
         self._stops = [region.stop for region in flat.slices]
         vectors = [vector.numpy() for vector in (flat.params_P, *self.vectors.values())]
         self._states = [tuple(vector[region] for vector in vectors) for region in flat.slices]
-        self._update = update_with_numpy
+        self._update: Callable[..., None] = update_with_numpy
         if source.kernel == "numba":
             from hpctrain.compress.topk.apply_numba import update_with_adamw
 

@@ -143,12 +143,7 @@ class TrainingContext:
         self.warnings: list[str] = []
         """The warnings about the model and its batches, which rank 0 logs at the start."""
         self.loss_terms = self._probe_loss()
-        self.control_plane = ControlPlane(
-            comm,
-            self.replicas,
-            asynchronous=config.is_asynchronous,
-            n_terms=len(self.loss_terms.names),
-        )
+        self.control_plane = self._build_control_plane()
         seed = config.seed + self.replicas.replica_index
         self.regularizers = RegularizerChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
@@ -197,6 +192,12 @@ class TrainingContext:
             f"the last batch of an epoch has only {size} of {planned} samples. Batch normalization "
             f"gets poor statistics from so few, which can spoil the model; {remedy}"
         )
+
+    def _build_control_plane(self) -> ControlPlane:
+        """Build the all-reduce of the loss, with room for its terms. Collective."""
+        n_terms = len(self.loss_terms.names)
+        asynchronous = self.config.is_asynchronous
+        return ControlPlane(self.comm, self.replicas, asynchronous=asynchronous, n_terms=n_terms)
 
     def _probe_loss(self) -> TrainingTerms:
         """Try the model's own loss, note its warnings, and return the sums of its terms.

@@ -1,4 +1,4 @@
-"""Jobs at a site that sets OpenMP's binding variables, and a job whose compiling rank dies."""
+"""The start of whole jobs: OpenMP's binding variables, a compiling rank that dies, and imports."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-LAUNCH = Path(__file__).parents[2] / "tools/launch"
+ROOT = Path(__file__).parents[2]
 CORES = sorted(os.sched_getaffinity(0))
 SCRIPT = """
 import json, os, sys
@@ -73,7 +73,7 @@ needs_two_cores = pytest.mark.skipif(len(CORES) < 2, reason="needs two cores")
 
 def launch(folder, command, variables):
     return subprocess.run(
-        [LAUNCH, "2", "--", *command],
+        [ROOT / "tools/launch", "2", "--", *command],
         cwd=folder,
         env=os.environ | {"OMP_NUM_THREADS": "1"} | variables,
         stdout=subprocess.PIPE,
@@ -156,3 +156,14 @@ def test_the_job_after_the_death_of_a_compiling_rank_has_the_same_bits(tmp_path)
         (tmp_path / name / "model.safetensors").read_bytes() for name in ("later", "reference")
     }
     assert len(models) == 1
+
+
+def test_the_job_with_all_four_methods_imports_no_research(tmp_path):
+    program = (
+        "import sys, hpctrain\n"
+        "settings = 'data.kind=digits', 'train.epochs=2', 'topology.simulated_nodes=2'\n"
+        "hpctrain.train(sys.argv[1], set=[*settings, 'exchange.dense_backend=auto'], out='run')\n"
+        "assert 'hpctrain.research' not in sys.modules\n"
+    )
+    done = launch(tmp_path, [sys.executable, "-c", program, ROOT / "configs/full.toml"], {})
+    assert done.returncode == 0, done.stdout

@@ -1,7 +1,7 @@
 """Detect batch size increases that harm training although the gradient noise justified them.
 
-The guard rolls back an increase after which training got worse (hpctrain/research/batch/retreat.py), and
-tests half the batch size when the loss plateaus (hpctrain/research/batch/plateau.py).
+The guard rolls back an increase after which training got worse (retreat.py), and
+tests half the batch size when the loss plateaus (plateau.py).
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ If the learning rate is proportional to the batch size, SGD's noise floor depend
 is the same for all batch sizes. If a stalled loss falls once both are halved, the cause was
 therefore not noise but a learning rate too large for the curvature. Such training is stable: the
 parameters oscillate across the valley, and neither the noise nor a rising loss
-(hpctrain/research/batch/retreat.py) reveals it. If the learning rate does not scale with the batch size, a
+(`retreat.py`) reveals it. If the learning rate does not scale with the batch size, a
 smaller batch only adds noise, the loss does not fall, and the batch size is restored.
 
     plateau    the slope of a line through the last `WINDOW` losses, all at the current batch size,

@@ -212,7 +212,7 @@ def test_a_wheel_built_from_the_sdist_has_the_examples(tmp_path):
     build("wheel", tmp_path / "hpctrain-1")
     with zipfile.ZipFile("hpctrain-1-py3-none-any.whl") as wheel:
         for path in CONFIGS:
-            assert wheel.read(f"{link}/{path.name}") == path.read_bytes()
+            assert wheel.read(f"{link}/{path.relative_to(ROOT / 'configs')}") == path.read_bytes()
 
 
 @pytest.mark.parametrize("name", ["fashion-lsgd", "flagship", "gpt-flagship"])
