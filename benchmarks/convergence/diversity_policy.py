@@ -48,7 +48,7 @@ TASKS = {
     "gpt-dense": ("gpt-dense", "lr.kind=sqrt", "lr.reference_batch=16"),
 }
 """For each task, a file in configs/ and the keys that differ from it."""
-SEEDS = (11, 12)
+SEEDS = (11,)
 WAYS = ("initial", "diversity", "equal-steps", "replay")
 
 

@@ -181,7 +181,8 @@ def test_a_table_fits_the_terminal(tmp_path):
         lines = format_text_table(heads, rows, width).splitlines()
         assert max(map(len, lines)) <= width
         assert any("run-of-a-sweep-07" in line for line in lines)
-        assert "all runs: best loss 0.05, highest f1 0.2, steps 20, samples 160" in " ".join(lines)
+        common = "last loss 0.05, best loss 0.05, last f1 0.2, highest f1 0.2, training 10 s"
+        assert f"all runs: {common}, steps 20, samples 160" in " ".join(lines)
 
 
 def test_runs_are_compared_by_a_custom_metric(tmp_path):
