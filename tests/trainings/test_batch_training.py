@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 
 from hpctrain.errors import ConfigError
 from hpctrain.noise.noise_history import NoiseMeasurementThrottle
+from hpctrain.research.noise import full_dataset_diversity
 from hpctrain.research.noise.epoch_diversity import EpochDiversity
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.trainer import training_context
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from tests.support.batch_training import TREE, parameters, plan, train
 from tests.support.recorded import lines, losses
@@ -190,7 +190,7 @@ def test_divebatch_grows_the_batch_at_the_end_of_an_epoch(estimator, tmp_path):
 @pytest.mark.parametrize("estimator", ["epoch", "oracle"])
 def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, monkeypatch):
     n_measured, requested, phases = [], [], set()
-    add, census = EpochDiversity.add, training_context.measure_diversity
+    add, census = EpochDiversity.add, full_dataset_diversity.measure_diversity
 
     def counted_add(self, sum_sq, samples, mean_grad_P):
         n_measured.append(samples)
@@ -202,7 +202,7 @@ def test_divebatch_measures_only_the_epochs_that_it_uses(estimator, tmp_path, mo
 
     monkeypatch.setattr(Watchdog, "mark_progress", lambda self, step, phase: phases.add(phase))
     monkeypatch.setattr(EpochDiversity, "add", counted_add)
-    monkeypatch.setattr(training_context, "measure_diversity", counted_census)
+    monkeypatch.setattr(full_dataset_diversity, "measure_diversity", counted_census)
     batch = {"kind": "divebatch", "batch_global": 64, "batch_max": 96, "resize_every": 2}
     tree = TREE | {"batch": batch | {"estimator": estimator, "delta": 2.0}}
     tree["train"], tree["lr"] = {"epochs": 5}, {"base": 0.01}  # after 2 the batch is the largest

@@ -66,8 +66,7 @@ class LookupTableFinder:
             gradient_RC = gradient_N.view(self._flat.shapes[position][0], -1)
             axis = 1 if kind == ROWS else 0
             norms_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
-            # A gradient that has overflowed counts as none.
-            self._norms[position, kind] = norms_L.where(norms_L.isfinite().all(), 0.0)
+            self._norms[position, kind] = norms_L
 
     def find(self, comm: Communicator, known: Mapping[int, int]) -> dict[int, int]:
         """Return `ROWS` or `COLUMNS` for each table, given those `known` before. Collective."""
@@ -98,8 +97,10 @@ class LookupTableFinder:
 
 def _find_untouched_share(own_L: np.ndarray, first_L: np.ndarray) -> float:
     """Return the share of a rank's norms that are zero, or that match those of rank 0."""
+    if not np.isfinite(own_L).all():  # a gradient that has overflowed counts as none
+        return 1.0
     is_zero_L = own_L == 0
-    in_both_L = ~is_zero_L & (first_L > 0)
+    in_both_L = ~is_zero_L & (first_L > 0) & np.isfinite(first_L)
     if not in_both_L.any():
         return float(is_zero_L.mean())
     ratios_K = own_L[in_both_L] / first_L[in_both_L]
