@@ -209,7 +209,7 @@ def test_a_scripts_loader_scheduler_and_resume_follow_a_shrinking_batch(world, f
     data, seen = dataset(384), []
     whole = train(folder / "whole")
     sizes = [line["batch_global"] for line in plan_of(world, folder / "whole")]
-    assert [size for size, _ in groupby(sizes)] == [8, 16, 24, 32, 8]
+    assert [size for size, _ in groupby(sizes)] == [8, 16, 24, 32, 40, 8]
     assert step_lines(world, folder / "whole")[-1]["lr"] == pytest.approx(0.02 * (1 - 47 / 60))
 
     seen.clear()

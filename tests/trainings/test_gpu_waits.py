@@ -166,7 +166,8 @@ def test_a_custom_loop_makes_the_expected_number_of_host_syncs_per_step(
         with attach(model, optimizer, exchange, comm=comm, sync_batchnorm=True):
             for step in range(32):
                 waits.next_step()
-                if step in (8, 24) and comm.rank == 0:
+                # Top-k waits once more in steps 0, 10 and 100, to look for lookup tables.
+                if step in (12, 28) and comm.rank == 0:
                     result.append(gpu.waits - waits.late)
                 optimizer.zero_grad()
                 model(inputs).square().mean().backward()
