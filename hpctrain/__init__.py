@@ -85,4 +85,4 @@ importlib.import_module("hpctrain.custom_loop.core.env_vars")
 importlib.import_module("hpctrain.custom_loop.core.exit_code_tracking").patch_exit_to_record_code()
 # OpenMP pins a rank when torch is imported. Most processes skip this import.
 if any(name.startswith(("OMP_P", "GOMP_CPU", "KMP_")) for name in os.environ):
-    importlib.import_module("hpctrain.transport.openmp_binding").release_openmp_binding_of_rank()
+    importlib.import_module("hpctrain.host.openmp_binding").release_openmp_binding_of_rank()

@@ -44,8 +44,8 @@ def _run_command() -> None:
 def _use_frozen_code_or_exit() -> None:
     """Import the user's functions from the copy of the code that was archived for this job."""
     from hpctrain.cli.main import _report_startup_error
+    from hpctrain.host.launcher_env import detect_launcher_from_env
     from hpctrain.launch.frozen_code import FrozenCodeError, use_frozen_code
-    from hpctrain.transport.launcher_env import detect_launcher_from_env
 
     try:
         use_frozen_code(in_this_process=True)

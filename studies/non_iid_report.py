@@ -24,7 +24,7 @@ from scipy import stats
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.control.build_exchange_and_sync import split_off_comparison_samples
+from hpctrain.control.build_sync_rules import split_off_comparison_samples
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.spec import DataSets
 from hpctrain.transport.threads import run_threads

@@ -29,8 +29,8 @@ from hpctrain.compress import numba_fallback
 from hpctrain.compress.int4.codec import NumbaInt4Codec
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.host.compile_caches import CACHE_DIR_ENV
 from hpctrain.research.sync.by_chunk import add_change_and_select_by_chunk
-from hpctrain.transport.compile_caches import CACHE_DIR_ENV
 
 N = 25_600_000
 RECORD = Path(__file__).parents[1] / "results" / "cpu_kernels.json"

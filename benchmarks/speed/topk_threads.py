@@ -21,9 +21,9 @@ from torch import nn
 
 from benchmarks.speed.harness import describe_setup, make_parser, write_results
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.control.build_optimizer import build_optimizer
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
+from hpctrain.trainer.build_optimizer import build_optimizer
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 

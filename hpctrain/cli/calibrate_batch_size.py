@@ -55,12 +55,12 @@ def calibrate(
     """
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
+    from hpctrain.host.launcher_env import detect_launcher_from_env
     from hpctrain.research.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
     from hpctrain.research.analysis.critical_batch_search import find_critical_batch
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
-    from hpctrain.transport.launcher_env import detect_launcher_from_env
 
     run = find_enclosing_run_folder(checkpoint)
     if run is None:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, TextIO
 
 from hpctrain.cli import startup_timeout
 from hpctrain.errors import escape_control_chars
-from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.host.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -31,6 +31,8 @@ from hpctrain.errors import (
     UsageError,
     add_locale_advice,
 )
+from hpctrain.host.launcher_env import detect_launcher_from_env
+from hpctrain.host.openmp_binding import release_openmp_binding
 from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import (
@@ -38,8 +40,6 @@ from hpctrain.transport.failure_detection.failure_reports import (
     report_early_failures,
     report_failure,
 )
-from hpctrain.transport.launcher_env import detect_launcher_from_env
-from hpctrain.transport.openmp_binding import release_openmp_binding
 
 _GLOBAL_OPTIONS = ("-h", "--help", "--version", "--install-completion", "--show-completion")
 """Options of `hpctrain` itself, which belong to no command."""

@@ -14,7 +14,7 @@ from hpctrain.cli.arguments import Json, SetOption
 from hpctrain.cli.console_output import print_escaped, print_to_stderr, unmute_stderr_on_all_ranks
 from hpctrain.cli.shared_options import MAX_PLANNED_RANKS
 from hpctrain.errors import UsageError
-from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.units import parse_duration_option
 
 if TYPE_CHECKING:

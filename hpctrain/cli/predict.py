@@ -13,7 +13,7 @@ from hpctrain.cli.arguments import RunArgument, SetOption
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.saved_config import load_run_config
 from hpctrain.errors import UsageError
-from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.host.launcher_env import detect_launcher_from_env
 
 
 def predict(

@@ -64,9 +64,9 @@ def run(
     """
     from hpctrain.control.stop_request import block_sigusr1_until_import
     from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
+    from hpctrain.host.compile_caches import use_private_compile_caches
     from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
     from hpctrain.runs.frozen.import_hooks import add_startup_hook
-    from hpctrain.transport.compile_caches import use_private_compile_caches
     from hpctrain.units import parse_duration_option
 
     argv = list(program or ())
@@ -114,8 +114,8 @@ def run(
 
 def _meet_ranks(folder: Path) -> dict[str, str]:
     """Return the environment variables that torch.distributed reads. Collective."""
+    from hpctrain.host.launcher_env import detect_launcher_from_env, detect_torch_launcher
     from hpctrain.launch import torch_distributed_env
-    from hpctrain.transport.launcher_env import detect_launcher_from_env, detect_torch_launcher
 
     if detect_torch_launcher() == "torchrun":
         raise UsageError(

@@ -45,7 +45,7 @@ def train(
     Example: mpirun -n 4 hpctrain train my.toml --out runs/a
     """
     from hpctrain.config.loader import load_config
-    from hpctrain.control.memory_reuse import may_reuse_memory
+    from hpctrain.trainer.memory_reuse import may_reuse_memory
     from hpctrain.transport.horovod_on_demand import allow_on_demand
     from hpctrain.units import parse_duration_option
 

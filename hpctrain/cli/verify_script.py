@@ -54,7 +54,7 @@ def verify(
 
     Example: hpctrain verify -- python train.py --lr 0.1
     """
-    from hpctrain.transport.launcher_env import detect_launcher_from_env
+    from hpctrain.host.launcher_env import detect_launcher_from_env
     from hpctrain.units import parse_duration_option
     from hpctrain.verify.run_verification import verify_script as run
 

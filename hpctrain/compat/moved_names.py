@@ -64,6 +64,9 @@ MOVED = {
     "compress.topk_select_gpu": "compress.topk.select_gpu",
     "compress.topk_select_numba": "compress.topk.select_numba",
     "config.replaced_example": "compat.replaced_example",
+    "control.build_exchange_and_sync": "control.build_sync_rules",
+    "control.build_optimizer": "trainer.build_optimizer",
+    "control.memory_reuse": "trainer.memory_reuse",
     "custom_loop.all_gather": "custom_loop.grad_sync.all_gather",
     "custom_loop.base_loop_handle": "custom_loop.handles.base_loop_handle",
     "custom_loop.checkpointed_model": "custom_loop.model.checkpointed_model",
@@ -228,7 +231,7 @@ MOVED = {
     "table": "config_base",
     "torch_compat": "compat.torch_compat",
     "trainer.anomaly_monitor": "control.anomaly_monitor",
-    "trainer.build_exchange_and_sync": "control.build_exchange_and_sync",
+    "trainer.build_exchange_and_sync": "control.build_sync_rules",
     "trainer.control_plane": "control.control_plane",
     "trainer.cpu_affinity": "control.cpu_affinity",
     "trainer.device_setup": "control.device_setup",
@@ -238,13 +241,18 @@ MOVED = {
     "trainer.slow_node_detection": "control.slow_node_detection",
     "trainer.stop_request": "control.stop_request",
     "transport.abort": "transport.failure_detection.abort",
+    "transport.compile_caches": "host.compile_caches",
     "transport.io_progress_detection": "transport.failure_detection.io_progress_detection",
+    "transport.launcher_env": "host.launcher_env",
     "transport.mpi.library": "transport.mpi.load_library",
     "transport.node_heartbeat": "transport.failure_detection.node_heartbeat",
+    "transport.open_files": "host.open_files",
     "transport.peer_failure_detection": "transport.failure_detection.peer_failure_detection",
+    "transport.private_tmpdir": "host.private_tmpdir",
     "transport.stall_diagnosis": "transport.failure_detection.stall_diagnosis",
     "transport.thread_stacks": "transport.failure_detection.thread_stacks",
     "transport.watchdog": "transport.failure_detection.watchdog",
+    "transport.worker_sockets": "host.worker_sockets",
     # Names that have left a module or were renamed. The key has that module's current path.
     "research.batch.adabatch:AdaBatch": "batch.config:AdaBatch",
     "research.batch.divebatch:DiveBatch": "batch.config:DiveBatch",
@@ -269,6 +277,9 @@ MOVED = {
     "compress.topk.error_feedback:Vector": "compress.residual_buffers:Vector",
     "compress.topk.sparse_codec_batched:GpuSparseCodec": (
         "compress.topk.sparse_codec_batched:BatchedSparseCodec"
+    ),
+    "control.build_sync_rules:build_exchange_and_optimizer": (
+        "trainer.build_exchange:build_exchange_and_optimizer"
     ),
     "exchange.build_context:ExchangeTable": "exchange.config:ExchangeTable",
     "exchange.compressed_base:Parts": "exchange.compressed_base:VectorSegmentPacker",

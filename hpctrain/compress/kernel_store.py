@@ -24,14 +24,14 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.errors import warn_user
-from hpctrain.transport.compile_caches import (
+from hpctrain.host.compile_caches import (
     CACHE_DIR_ENV,
     ThisNode,
     call_with_timeout,
     lasting_cache_dir,
     node_cache_dir,
 )
-from hpctrain.transport.private_tmpdir import make_private_dir
+from hpctrain.host.private_tmpdir import make_private_dir
 
 log = logging.getLogger(__name__)
 

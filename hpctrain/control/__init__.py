@@ -6,6 +6,5 @@
 - `anomaly_monitor.py` warns of slow nodes and loss spikes.
 - `activity_timer.py` measures where the node-hours go.
 - `stopwatch.py` times work on a CPU or a GPU, without waiting for the GPU.
-- `memory_reuse.py` lets a CPU run keep freed memory for its next steps.
-- `device_setup.py` and `build_exchange_and_sync.py` prepare a rank's device and its methods.
+- `device_setup.py` prepares a rank's device, and `build_sync_rules.py` its synchronization.
 """

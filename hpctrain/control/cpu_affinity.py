@@ -10,14 +10,14 @@ from pathlib import Path
 
 import torch
 
-from hpctrain.runs.node_hours import ALLOCATION_ENV
-from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import WHOLE_NODES_ENV, detect_launcher_from_env
-from hpctrain.transport.openmp_binding import (
+from hpctrain.host.launcher_env import WHOLE_NODES_ENV, detect_launcher_from_env
+from hpctrain.host.openmp_binding import (
     OpenMpBinding,
     describe_removed_binding,
     is_confined_by_list,
 )
+from hpctrain.runs.node_hours import ALLOCATION_ENV
+from hpctrain.transport.communicator import Communicator
 
 _MAX_LOADER_WORKERS = 16
 _THREAD_SIBLINGS = Path("/sys/devices/system/cpu/cpu0/topology/thread_siblings")

@@ -38,8 +38,8 @@ from typing import Any
 
 from hpctrain.control.forked_children import restore_handlers_in_children
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.host.launcher_env import STOP_SIGNAL_ENV, detect_launcher_from_env
 from hpctrain.transport import profile_marks
-from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV, detect_launcher_from_env
 
 NONE, STOP_FILE, DEADLINE, USR1, TERM, INT = range(6)
 """The codes of the stop reasons, the most urgent last, because ranks all-reduce their maximum."""

@@ -25,8 +25,8 @@ from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.file_patterns import base_folder, list_matches
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.host.private_tmpdir import make_private_dir
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.private_tmpdir import make_private_dir
 from hpctrain.units import format_bytes, format_duration
 
 _TMP_PREFIX = ".staging-"

@@ -21,12 +21,12 @@ from hpctrain.doctor import job_allocation
 from hpctrain.doctor.filesystem_type import get_filesystem_info
 from hpctrain.doctor.import_check import try_imports_in_subprocess
 from hpctrain.doctor.system_info import ContainerInfo, Facts, GpuInfo, MpiInfo
+from hpctrain.host.launcher_env import LauncherInfo
+from hpctrain.host.open_files import raise_open_file_limit
+from hpctrain.host.worker_sockets import tmpdir_path_length
 from hpctrain.runs import environment_info as recorded
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.launcher_env import LauncherInfo
-from hpctrain.transport.open_files import raise_open_file_limit
 from hpctrain.transport.openmpi_tuning import find_loaded_library
-from hpctrain.transport.worker_sockets import tmpdir_path_length
 
 _TOPOLOGY_ENVS = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
 _TRANSPORT_ENVS = (

@@ -7,15 +7,15 @@ from collections.abc import Iterator, Mapping, Sequence
 from hpctrain.doctor.check_result import Finding, join_truncated
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
 from hpctrain.doctor.system_info import Facts, FilesystemInfo
+from hpctrain.host.open_files import estimate_open_files
+from hpctrain.host.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.open_files import estimate_open_files
 from hpctrain.transport.topology import (
     Topology,
     format_count_with_noun,
     format_int_ranges,
     format_ranks,
 )
-from hpctrain.transport.worker_sockets import MAX_TMPDIR_LENGTH
 from hpctrain.units import format_memory
 
 _MIN_SHM_BYTES = 65 << 20  # just above Docker's default of 64 MiB

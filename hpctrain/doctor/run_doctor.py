@@ -25,9 +25,9 @@ from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.software_checks import detect_mpi_family
 from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
+from hpctrain.host.launcher_env import LauncherInfo, detect_launcher_from_env
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
-from hpctrain.transport.launcher_env import LauncherInfo, detect_launcher_from_env
 from hpctrain.transport.start_order import is_mpi_first
 from hpctrain.transport.topology import Topology
 

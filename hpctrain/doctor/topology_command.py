@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from hpctrain.doctor.run_doctor import init_mpi, print_and_share_exit_code
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.network_hierarchy import (
     HardwareHierarchy,
     SlurmTopologyAddress,

@@ -13,8 +13,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.host.private_tmpdir import make_private_dir
 from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, run_command
-from hpctrain.transport.private_tmpdir import make_private_dir
 
 CONTAINER_RUNTIMES = ("apptainer", "singularity")
 MIN_SHARENS_VERSION = (1, 3)

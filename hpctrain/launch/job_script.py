@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 from hpctrain import errors
 from hpctrain.compat.released_constructors import accept_released_parts
+from hpctrain.host.compile_caches import JOB_CACHE_DIR_ENV
 from hpctrain.launch import attempt_loop, hydra_script, launcher_args
 from hpctrain.launch.container_job_script import render_container_launch
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_quote
 from hpctrain.launch.launcher_args import env_vars_for_ranks, shell_join, uses_open_mpi_mpirun
 from hpctrain.launch.site_profile import Site
 from hpctrain.runs.node_hours import ALLOCATION_ENV
-from hpctrain.transport.compile_caches import JOB_CACHE_DIR_ENV
 
 _USE_ALL_NODES = "nodes=${#allocated[@]} min_nodes=${#allocated[@]}"
 _SET_NOUNSET = "[[ $BASH_VERSION = 4.[0-3].* ]] || set -u  # those take an empty array for unset"

@@ -14,9 +14,9 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from hpctrain.host.private_tmpdir import make_private_dir
 from hpctrain.launch.job_spec import BatchJob, shell_quote
 from hpctrain.transport.openmpi_tuning import find_mca_param_files
-from hpctrain.transport.private_tmpdir import make_private_dir
 
 _MPIRUN_NAMES = ("mpirun", "mpiexec", "orterun", "prterun")
 _TMPDIR_BASE_VARS = ("OMPI_MCA_orte_tmpdir_base", "PRTE_MCA_prte_tmpdir_base")

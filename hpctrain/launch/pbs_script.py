@@ -15,6 +15,7 @@ The design follows from behavior measured on OpenPBS 23.06:
 from __future__ import annotations
 
 from hpctrain.errors import UsageError
+from hpctrain.host.launcher_env import PALS_SIZE_ENV, WHOLE_NODES_ENV
 from hpctrain.launch.attempt_loop import split_bash
 from hpctrain.launch.hydra_script import IGNORE_SIGTERM
 from hpctrain.launch.job_script import SchedulerBashSnippets, assemble_job_script
@@ -25,7 +26,6 @@ from hpctrain.launch.launcher_args import (
     render_mpirun_command,
 )
 from hpctrain.launch.site_profile import Site
-from hpctrain.transport.launcher_env import PALS_SIZE_ENV, WHOLE_NODES_ENV
 from hpctrain.units import format_hms
 
 _SIGTERM_TRAP = """

@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.errors import BackendError, RendezvousTimeoutError
+from hpctrain.host.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
+from hpctrain.host.open_files import estimate_open_files, raise_open_file_limit
 from hpctrain.launch.container import detect_apptainer_gpu_flag
 from hpctrain.runs.checkpoint.atomic_io import (
     PRIVATE_MODE,
@@ -32,8 +34,6 @@ from hpctrain.runs.io_timeout import WARN_AFTER_S
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
-from hpctrain.transport.launcher_env import RUN_ID, RUN_ID_PREFIX, LauncherInfo
-from hpctrain.transport.open_files import estimate_open_files, raise_open_file_limit
 from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
 from hpctrain.transport.tcp_handshake import accept_peer, make_token, send_greeting
 

@@ -28,10 +28,10 @@ from hpctrain.compat import torch_compat
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError, warn_user
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_loss
 from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.params.complex_tensors import find_complex_tensors
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]

@@ -15,8 +15,8 @@ from hpctrain.data.config import Source, Text
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError, warn_user
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel

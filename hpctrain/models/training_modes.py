@@ -12,11 +12,11 @@ from collections.abc import Mapping
 from torch import nn
 
 from hpctrain.errors import warn_user
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.eval_calls import count_eval_calls
 from hpctrain.models.hugging_face import find_hf_models, package_of, unwrap_peft
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Counter
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 _EVAL_MODULES = "eval_modules"
 """Name of the checkpoint counter that lists the submodules in eval mode, as JSON."""

@@ -10,13 +10,13 @@ from shlex import quote
 from typing import Any, TypeVar
 
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
-from hpctrain.control.memory_reuse import start_reusing_memory
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
+from hpctrain.trainer.memory_reuse import start_reusing_memory
 from hpctrain.trainer.run_start import find_changed_data_files
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import accumulate_gradients

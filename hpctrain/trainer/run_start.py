@@ -19,6 +19,7 @@ from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.errors import DataError, warn_user
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.runs import environment_info
 from hpctrain.runs.checkpoint.size_estimate import extrapolate_size
 from hpctrain.runs.data_description import write_data_description
@@ -30,7 +31,6 @@ from hpctrain.runs.terminal_output import choose_progress_display, find_terminal
 from hpctrain.trainer.startup_banner import format_startup_summary
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 
 def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:

@@ -22,6 +22,7 @@ from hpctrain.exchange.topk.momentum_warning import (
     describe_coupled_decay,
     describe_unreachable_momentum,
 )
+from hpctrain.host.openmp_binding import describe_removed_binding
 from hpctrain.models.training_modes import describe_modes
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.runs.checkpoint.size_estimate import CheckpointSize
@@ -29,7 +30,6 @@ from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.progress_display import format_batch_split
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.training_context import TrainingContext
-from hpctrain.transport.openmp_binding import describe_removed_binding
 from hpctrain.units import format_bytes, format_node_hours
 
 _MAX_CLASS_NAMES = 10

@@ -8,13 +8,13 @@ from contextlib import contextmanager
 
 from hpctrain.batch.policy import Decision
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
-from hpctrain.control.memory_reuse import HeapTrimmer
 from hpctrain.data.loading.loader import RankBatch
 from hpctrain.errors import NonFinite
 from hpctrain.models.training_modes import modes_state_dict
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
 from hpctrain.trainer.evaluator import Evaluator
+from hpctrain.trainer.memory_reuse import HeapTrimmer
 from hpctrain.trainer.sanity_check import run_validation_sanity_check
 from hpctrain.trainer.train_step import make_step_runner
 from hpctrain.trainer.training_context import TrainingContext

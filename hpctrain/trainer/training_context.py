@@ -22,8 +22,7 @@ from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
-from hpctrain.control.build_exchange_and_sync import (
-    build_exchange_and_optimizer,
+from hpctrain.control.build_sync_rules import (
     build_sync_rules,
     make_comparison_loss_fn,
     split_off_comparison_samples,
@@ -54,6 +53,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
+from hpctrain.trainer.build_exchange import build_exchange_and_optimizer
 from hpctrain.trainer.loss_terms import TrainingTerms
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.step_timer import StepTimer

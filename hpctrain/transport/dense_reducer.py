@@ -83,9 +83,9 @@ def make_dense_reducer(
         )
 
     if chosen == "horovod" and not scatter:
-        from hpctrain.transport.horovod_reducer import HorovodReducer
+        from hpctrain.transport.horovod_reducer import make_horovod_reducer
 
-        return HorovodReducer(
+        return make_horovod_reducer(
             comm,
             names=names,
             wire_dtype=wire,

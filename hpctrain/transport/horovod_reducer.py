@@ -134,18 +134,67 @@ class _HorovodSumHandle:
             time.sleep(pause_s)
 
 
+def make_horovod_reducer(
+    comm: Communicator,
+    *,
+    names: Sequence[str],
+    wire_dtype: WireDtype = "native",
+    stall_check_s: float | None = 60.0,
+    device: torch.device = _CPU,
+    gradient_bytes: int = 0,
+) -> HorovodReducer | MpiReducer:
+    """Return a `HorovodReducer`, or an `MpiReducer` where Horovod cannot serve. Collective.
+
+    The arguments and errors are those of `HorovodReducer`, but `wire_dtype` may be "bfloat16" too.
+    An `MpiReducer` gives the reason in its `algorithm`.
+    """
+    obstacle = _find_obstacle(comm, wire_dtype)
+    if obstacle is None:
+        return HorovodReducer(
+            comm,
+            names=names,
+            wire_dtype=wire_dtype,
+            stall_check_s=stall_check_s,
+            device=device,
+            gradient_bytes=gradient_bytes,
+        )
+
+    overlap_last = wire_dtype == "native" and device.type != "cuda"
+    reducer = MpiReducer(comm, names=names, wire_dtype=wire_dtype, overlap_last=overlap_last)
+    reducer.algorithm += f" ({obstacle})"
+    return reducer
+
+
+def _find_obstacle(comm: Communicator, wire_dtype: WireDtype) -> str | None:
+    """Return why Horovod cannot sum for these ranks, or None if it can. Collective."""
+    if wire_dtype == "bfloat16":
+        return "Horovod has no bfloat16"
+
+    gathered = comm.allgather_json((_world_comm().rank, len(_HorovodState.ranks)))
+    world_ranks, horovod_sizes = zip(*gathered, strict=True)
+    if any(0 < size < comm.size for size in horovod_sizes):
+        # A process has only one Horovod, and a running one cannot take in further ranks.
+        return "Horovod runs on fewer ranks"
+
+    # With a long cycle, Horovod cannot restart on these ranks.
+    ranks = tuple(sorted(world_ranks))
+    has_long_cycle = _HorovodState.long_cycle_s > 0
+    is_tied_elsewhere = has_long_cycle and _find_process_set(_import_horovod(), ranks) is None
+    if any(comm.allgather_json(is_tied_elsewhere)):
+        return "Horovod runs on other ranks"
+    return None
+
+
 class HorovodReducer:
     """All-reduces gradient buckets with Horovod, which it imports and initializes. Collective.
 
-    Implements `BucketwiseReducer`. Horovod lacks bfloat16, so with that wire dtype the buckets are
-    sent as bytes over MPI and Horovod is not started. MPI also serves if another exchange keeps
-    Horovod running on fewer ranks, or if a long cycle keeps it from restarting on these ranks.
+    Implements `BucketwiseReducer`. Create it with `make_horovod_reducer`.
 
     Args:
         comm: The participating ranks: a process set, or all ranks of this Horovod.
         names: One name per bucket, shown in Horovod's stall messages.
-        wire_dtype: "native", "float16" (rounded before the sum; Horovod adds in float32 and rounds
-            at each step of the ring) or "bfloat16".
+        wire_dtype: "native", or "float16", which is rounded before the sum. Horovod adds in
+            float32, and rounds at each step of the ring.
         stall_check_s: A polling Horovod warns after waiting this long for a rank; None disables it.
         device: The device of the buckets.
         gradient_bytes: The size of all buckets together, for `choose_long_cycle_s`.
@@ -168,15 +217,13 @@ class HorovodReducer:
         device: torch.device = _CPU,
         gradient_bytes: int = 0,
     ) -> None:
-        self._fallback: MpiReducer | None = None
+        if wire_dtype == "bfloat16":
+            raise BackendError("Horovod has no bfloat16; `make_horovod_reducer` sends it over MPI")
+
         self._on_gpu = device.type == "cuda"
         self._awaited_index = -1
         self.completed = 0
         """The number of all-reduces that Horovod completed in the last step."""
-        if wire_dtype == "bfloat16":
-            self._fall_back_to_mpi(comm, names, wire_dtype, "Horovod has no bfloat16")
-            return
-
         self._comm = comm
         self._order = BucketOrderChecker(names)
         self._sends_float16 = wire_dtype == "float16"
@@ -195,20 +242,9 @@ class HorovodReducer:
                 'exchange.dense_backend = "auto", which takes NCCL or MPI'
             )
 
-        local = (_world_comm().rank, _HorovodState.next_id, len(_HorovodState.ranks))
-        gathered = comm.allgather_json(local)
-        world_ranks, next_ids, horovod_sizes = zip(*gathered, strict=True)
-        if any(0 < size < comm.size for size in horovod_sizes):
-            # A process has only one Horovod, and a running one cannot take in further ranks.
-            self._fall_back_to_mpi(comm, names, wire_dtype, "Horovod runs on fewer ranks")
-            return
-
+        gathered = comm.allgather_json((_world_comm().rank, _HorovodState.next_id))
+        world_ranks, next_ids = zip(*gathered, strict=True)
         ranks = tuple(sorted(world_ranks))
-        has_long_cycle = _HorovodState.long_cycle_s > 0
-        is_tied_elsewhere = has_long_cycle and _find_process_set(self._hvd, ranks) is None
-        if any(comm.allgather_json(is_tied_elsewhere)):
-            self._fall_back_to_mpi(comm, names, wire_dtype, "Horovod runs on other ranks")
-            return
 
         # The ranks may have built different numbers of reducers, but need the same tensor names.
         self._id = max(next_ids)
@@ -229,30 +265,13 @@ class HorovodReducer:
         self._open = True
         self.algorithm = _describe_algorithm(comm, ranks)
 
-    def _fall_back_to_mpi(
-        self, comm: Communicator, names: Sequence[str], wire_dtype: WireDtype, reason: str
-    ) -> None:
-        """Leave all buckets to an `MpiReducer`, and give the reason in `algorithm`. Collective."""
-        self._fallback = MpiReducer(
-            comm,
-            names=names,
-            wire_dtype=wire_dtype,
-            overlap_last=wire_dtype == "native" and not self._on_gpu,
-        )
-        self.algorithm = f"{self._fallback.algorithm} (by mpi4py: {reason})"
-
     @property
     def awaited_bucket_index(self) -> int:
         """Index of the gradient bucket whose all-reduce is being waited for, or -1 if none."""
-        if self._fallback is not None:
-            return self._fallback.awaited_bucket_index
         return self._awaited_index
 
     def start_bucket_reduce(self, index: int, bucket: torch.Tensor) -> None:
         """Start summing a bucket over the ranks, in place and without waiting. Collective."""
-        if self._fallback is not None:
-            self._fallback.start_bucket_reduce(index, bucket)
-            return
         self._order.check_next_bucket(index, bucket)
         # Horovod's thread would launch NCCL kernels between the script's, in an order that differs
         # by rank and can deadlock. So it gets the buckets only while the script waits for them.
@@ -291,16 +310,10 @@ class HorovodReducer:
 
     def bucket_handle(self, index: int) -> AsyncOpHandle:
         """Return a handle that completes when this started CPU bucket holds its sum. Local."""
-        if self._fallback is not None:
-            return self._fallback.bucket_handle(index)
         return self._started[index]
 
     def wait_for_all_buckets(self) -> None:
         """Block until every bucket of this step holds its sum. Collective."""
-        if self._fallback is not None:
-            self._fallback.wait_for_all_buckets()
-            return
-
         with time_communication(self._comm.ledger):
             if self._deferred:
                 self._submit_deferred_buckets()
@@ -315,9 +328,6 @@ class HorovodReducer:
 
     def close(self) -> None:
         """Release Horovod, and shut it down if nothing else needs it. Collective."""
-        if self._fallback is not None:
-            self._fallback.close()
-            return
         if not self._open:
             return
         if self._started or self._deferred:

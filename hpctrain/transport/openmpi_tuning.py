@@ -38,7 +38,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.transport.private_tmpdir import make_private_dir
+from hpctrain.host.private_tmpdir import make_private_dir
 
 RING_FROM_BYTES = 1 << 20
 """The smallest all-reduce for which the ring is selected."""

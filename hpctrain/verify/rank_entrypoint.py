@@ -11,8 +11,8 @@ import sys
 from itertools import pairwise
 from pathlib import Path
 
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.verify import run_user_script, training_trace
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.trace_recorder import ScriptRecorder

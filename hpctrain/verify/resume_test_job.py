@@ -27,8 +27,8 @@ from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import EXIT_STOPPED
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.verify import run_user_script, state_snapshot, training_trace
 from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
 from hpctrain.verify.state_snapshot import ScriptStateCollector, StateSnapshot, ValueSummary

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR
 from hpctrain.doctor.check_result import Finding
+from hpctrain.host.launcher_env import LauncherInfo
 from hpctrain.launch import torch_distributed_env
-from hpctrain.transport.launcher_env import LauncherInfo
 from hpctrain.verify import replay_steps, run_user_script, training_trace
 from hpctrain.verify.check_gradient import VerificationTraces
 from hpctrain.verify.compare_traces import compare_with_single_process

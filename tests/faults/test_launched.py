@@ -108,7 +108,7 @@ def test_a_missing_rank_ends_the_doctor_run(run_ranks):
         "from hpctrain.doctor import clock_skew, collect_system_info\n"
         "from hpctrain.doctor.system_info import ImportTestResult\n"
         "from hpctrain.transport import mpi\n"
-        "from hpctrain.transport.launcher_env import detect_launcher_from_env\n"
+        "from hpctrain.host.launcher_env import detect_launcher_from_env\n"
         "mpi.start()  # before the limit begins, however long it takes\n"
         "collect_system_info.try_imports_in_subprocess = lambda stages: ImportTestResult()\n"
         "if detect_launcher_from_env().rank == 1:\n"

@@ -10,9 +10,9 @@ from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_ch
 from hpctrain.doctor.collect_system_info import collect_rank_system_info
 from hpctrain.doctor.report import DiagnosticsReport
 from hpctrain.doctor.run_doctor import diagnose_all_ranks, print_and_share_exit_code
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.transport import mpi
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 
 @pytest.mark.ranks(1, 2, 3, 4, limit_s=60)

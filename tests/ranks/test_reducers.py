@@ -20,6 +20,7 @@ from hpctrain.transport.horovod_reducer import (
     HorovodReducer,
     add_process_sets,
     get_horovod_build_info,
+    make_horovod_reducer,
 )
 from hpctrain.transport.mpi import MPI
 from hpctrain.transport.mpi_reducer import MpiReducer
@@ -34,7 +35,7 @@ from tests.support.needs import needs_horovod
 make_gloo = partial(NcclReducer, backend="gloo", timeout_s=60.0)
 MAKES = [
     pytest.param(MpiReducer, id="mpi"),
-    pytest.param(HorovodReducer, id="horovod", marks=needs_horovod),
+    pytest.param(make_horovod_reducer, id="horovod", marks=needs_horovod),
     pytest.param(make_gloo, id="gloo"),
 ]
 all_sizes = pytest.mark.ranks(1, 2, 3, 4)
@@ -127,7 +128,7 @@ def test_reducers_of_several_models_use_separate_process_groups(comm: Communicat
 def test_half_precision_sums_stay_within_their_rounding_bounds(
     wire_dtype: str, make: reducers.Make, comm: Communicator
 ) -> None:
-    as_bytes = make is MpiReducer or (make is HorovodReducer and wire_dtype == "bfloat16")
+    as_bytes = make is MpiReducer or (make is make_horovod_reducer and wire_dtype == "bfloat16")
     roundings = 2 if as_bytes else comm.size + 1
     reducers.half_precision_rounds_within_bounds(comm, make, wire_dtype, roundings=roundings)
     if as_bytes:
@@ -214,7 +215,8 @@ def test_a_missing_horovod_names_the_remedies(
     with pytest.raises(BackendError, match="hpctrain horovod") as caught:
         HorovodReducer(comm, names=["a"])
     assert 'exchange.dense_backend = "mpi"' in str(caught.value)
-    reducer = HorovodReducer(comm, names=["a"], wire_dtype="bfloat16")
+    reducer = make_horovod_reducer(comm, names=["a"], wire_dtype="bfloat16")
+    assert reducer.algorithm.endswith("(Horovod has no bfloat16)")
     bucket = torch.ones(5)
     reducers.reduce_step(reducer, [bucket])
     assert bucket.tolist() == [float(comm.size)] * 5

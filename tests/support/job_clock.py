@@ -20,8 +20,8 @@ from queue import SimpleQueue
 import numpy as np
 
 from hpctrain.custom_loop.core import watchdog as loop_watchdog
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.transport.failure_detection import thread_stacks, watchdog
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 
 FILE_VAR = "JOB_CLOCK"
 """Names an empty file for each job, through which its ranks share the time."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.transport.launcher_env import detect_launcher_from_env
+from hpctrain.host.launcher_env import detect_launcher_from_env
 
 _SLOW_FILE = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.slow\b", re.MULTILINE)
 

@@ -18,7 +18,6 @@ from torch import nn
 from hpctrain import attach, reconcile
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config.toml_read import tomllib
-from hpctrain.control import build_exchange_and_sync
 from hpctrain.data.config import Source
 from hpctrain.data.spec import Spec
 from hpctrain.exchange import Dense, Topk
@@ -27,7 +26,7 @@ from hpctrain.optimizer import muon
 from hpctrain.optimizer.sgd import SgdOptimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo
-from hpctrain.trainer import trainer_builder
+from hpctrain.trainer import build_exchange, trainer_builder
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import gpu_assignment, threads
@@ -165,7 +164,7 @@ def test_the_full_example_sums_by_nccl_in_place_of_horovod(tmp_path, monkeypatch
     tree["train"] = {"samples": 384, "device": "cuda", "share_gpus": True}
     tree["exchange"]["dense_below"] = 20
     loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=tmp_path / "run")
-    monkeypatch.delattr(build_exchange_and_sync, "register_horovod_process_sets")
+    monkeypatch.delattr(build_exchange, "register_horovod_process_sets")
 
     def rank_program(comm):
         return run_training(ProcessGroupInfo(comm), loaded, options).complete

@@ -9,7 +9,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.transport.launcher_env import detect_torch_launcher
+from hpctrain.host.launcher_env import detect_torch_launcher
 
 if TYPE_CHECKING:
     import torch

@@ -35,9 +35,9 @@ from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.custom_loop.loader.sampler_state import draw_batches_in_seeded_chunks
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
+from hpctrain.host.worker_sockets import check_tmpdir_path_length
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.worker_sockets import check_tmpdir_path_length
 
 _UPDATE_BN_CODE = inspect.unwrap(update_bn).__code__
 

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.topology_warnings import sync_scaling_warnings
-from hpctrain.control.build_exchange_and_sync import build_sync_rules
+from hpctrain.control.build_sync_rules import build_sync_rules
 from hpctrain.custom_loop.core import multi_optimizer
 from hpctrain.custom_loop.core.collectives import allreduce_tensor
 from hpctrain.custom_loop.core.method_arguments import NORM_WITH_SCALER

@@ -33,7 +33,7 @@ from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.loading.worker_signals import STOP_SIGNALS, stop_signals_blocked
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import DataError, DataWorkerLostError
-from hpctrain.transport.worker_sockets import check_tmpdir_path_length
+from hpctrain.host.worker_sockets import check_tmpdir_path_length
 
 _JOIN_TIMEOUT_S = 5.0
 

@@ -9,7 +9,7 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 
 from hpctrain.errors import RendezvousTimeoutError
-from hpctrain.transport.launcher_env import RUN_ID
+from hpctrain.host.launcher_env import RUN_ID
 from hpctrain.transport.tcp_handshake import accept_peer, send_greeting
 
 _TIMEOUT_S = 120.0

@@ -22,10 +22,10 @@ from typing import Any
 
 from hpctrain import errors
 from hpctrain.control.stop_request import StopRequestWatcher
+from hpctrain.host.launcher_env import STOP_SIGNAL_ENV
 from hpctrain.launch.launcher_command import parse_launcher_command
 from hpctrain.launch.own_checkpoints import process_tree as tree
 from hpctrain.runs.status import get_process_start_ticks
-from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV
 
 STOP = "stop"
 CLEAN_EXIT = "clean exit"

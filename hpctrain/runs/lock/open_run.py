@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from hpctrain import errors
 from hpctrain.errors import warn_user
+from hpctrain.host.launcher_env import STOP_SIGNAL_ENV
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -25,7 +26,6 @@ from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
-from hpctrain.transport.launcher_env import STOP_SIGNAL_ENV
 
 if TYPE_CHECKING:
     from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper

@@ -20,7 +20,6 @@ from types import FrameType
 _OWN_COMM_MODULES = ("hpctrain.transport.", "hpctrain.exchange.bucket_pipeline", "horovod.")
 """Modules in which hpctrain waits for other ranks; the pipeline has a communication thread."""
 _COMM_MODULES = (*_OWN_COMM_MODULES, "torch.distributed.distributed_c10d")
-_DISK_IO_MODULE = "hpctrain.transport.private_tmpdir"
 _BACKWARD_MODULE = "torch.autograd.graph"
 _DDP_MODULES = (_BACKWARD_MODULE, "torch.nn.parallel.distributed")
 """Modules from which DistributedDataParallel enters its collectives, which run in C++."""
@@ -128,7 +127,7 @@ def is_still_in_same_wait(thread: int) -> bool:
     for stack in (own, *_backward_hook_stacks(own, stacks)):
         for frame in reversed(stack):  # the outermost frame persists while inner frames poll
             module = module_name(frame)
-            if module.startswith(_OWN_COMM_MODULES) and module != _DISK_IO_MODULE:
+            if module.startswith(_OWN_COMM_MODULES):
                 # The frame is marked by a flag that only tracers read. A reference to it would
                 # keep its callers' tensors alive, and the next call may reuse its address.
                 was_seen = not frame.f_trace_lines
@@ -167,7 +166,7 @@ def _find_comm_call_in_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
     callers: list[FrameType] = []
     for frame in stack:
         module = module_name(frame)
-        if module.startswith(_COMM_MODULES) and module != _DISK_IO_MODULE:
+        if module.startswith(_COMM_MODULES):
             waits = True
             callers = []
         elif not (module.partition(".")[0] in _SKIPPED or module.startswith(_LOOP_WRAPPERS)):

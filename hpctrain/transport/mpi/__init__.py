@@ -19,9 +19,12 @@ from types import ModuleType
 import mpi4py
 
 from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
+from hpctrain.host.compile_caches import ThisNode, use_private_compile_caches
+from hpctrain.host.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
+from hpctrain.host.open_files import raise_open_file_limit
+from hpctrain.host.openmp_binding import release_openmp_binding
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
-from hpctrain.transport.compile_caches import ThisNode, use_private_compile_caches
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.exit_timeout import read_exit_timeout_s
 from hpctrain.transport.failure_detection.failed_nodes import record_failed_nodes
@@ -32,14 +35,11 @@ from hpctrain.transport.failure_detection.node_heartbeat import (
 )
 from hpctrain.transport.failure_detection.watchdog import stop_all_watchdogs
 from hpctrain.transport.init_barrier import wait_until_mpi_is_initialized
-from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.exit_channel import ExitChannel
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
 from hpctrain.transport.mpich_ring import MpichRing
-from hpctrain.transport.open_files import raise_open_file_limit
-from hpctrain.transport.openmp_binding import release_openmp_binding
 from hpctrain.transport.topology import Topology
 
 __all__ = [

@@ -17,7 +17,7 @@ import pytest
 
 from hpctrain.compress import kernel_cache, kernel_store
 from hpctrain.compress.kernel_store import KernelStore
-from hpctrain.transport import compile_caches
+from hpctrain.host import compile_caches
 from hpctrain.transport.failure_detection import watchdog
 from hpctrain.transport.threads import run_threads
 

@@ -20,8 +20,8 @@ from hpctrain.doctor.run_doctor import (
 )
 from hpctrain.doctor.topology_command import gather_topology
 from hpctrain.errors import BackendError
+from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.launcher_env import detect_launcher_from_env
 from hpctrain.transport.threads import run_threads
 from tests.conftest import outside_any_launch
 from tests.support.doctor_facts import facts

@@ -16,6 +16,7 @@ import pytest
 import hpctrain
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError
+from hpctrain.host.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.launch import job_mpi
 from hpctrain.launch.job_mpi import query_mpi_library
 from hpctrain.launch.job_request import build_job_from_request
@@ -23,7 +24,6 @@ from hpctrain.launch.job_spec import HpctrainExecutable
 from hpctrain.launch.site_profile import Site, load_site_profile
 from hpctrain.launch.submit import render_job_script
 from hpctrain.launch.submit_options import make_submit_request
-from hpctrain.transport.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from tests.support.job_fakes import FakePrograms
 from tests.support.scripted_job import JOB, until
 

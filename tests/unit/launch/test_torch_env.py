@@ -14,9 +14,9 @@ import pytest
 
 from hpctrain.cli.main import run_command_line
 from hpctrain.errors import BackendError, RendezvousTimeoutError, WriteError
+from hpctrain.host.launcher_env import RUN_ID, LauncherInfo, detect_torch_launcher
 from hpctrain.launch import torch_distributed_env
 from hpctrain.launch.torch_distributed_env import RankInfo, compute_torchrun_env_vars
-from hpctrain.transport.launcher_env import RUN_ID, LauncherInfo, detect_torch_launcher
 
 ROOT = Path(__file__).resolve().parents[3]
 NODES = ["127.0.0.2", "127.0.0.2", "127.0.0.3"]
@@ -215,7 +215,7 @@ WITH_FEW_FILES = """
 import pathlib, resource, sys
 from concurrent.futures import ThreadPoolExecutor
 from hpctrain.launch.torch_distributed_env import rendezvous_torchrun_env
-from hpctrain.transport.launcher_env import LauncherInfo
+from hpctrain.host.launcher_env import LauncherInfo
 
 def start(rank):
     return rendezvous_torchrun_env(LauncherInfo("slurm", rank, 40, 0, True), pathlib.Path.cwd())

@@ -49,6 +49,7 @@ LAYERS = [
     "data",
     "compress",
     "transport",
+    "host",
     "clock",
     "state",
     "config_base",

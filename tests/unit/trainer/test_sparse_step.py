@@ -15,11 +15,11 @@ from torch import nn
 from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk.apply_numba import update_with_adamw
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.control import build_exchange_and_sync, build_optimizer
 from hpctrain.errors import NonFinite
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer.sparse_adamw import SparseAdamWOptimizer, update_with_numpy
 from hpctrain.params import autograd_gradients
+from hpctrain.trainer import build_exchange, build_optimizer
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,
@@ -110,7 +110,7 @@ def test_the_weights_and_the_noise_match_those_of_the_flat_gradient(
     assert isinstance(ctx.optimizer, SparseAdamWOptimizer) == (optimizer is ADAMW)
 
     monkeypatch.setattr(build_optimizer, "_as_builtin_topk", lambda run, exchange: None)
-    monkeypatch.setattr(build_exchange_and_sync, "has_private_gradient", lambda run: False)
+    monkeypatch.setattr(build_exchange, "has_private_gradient", lambda run: False)
     expected_P, plain = train(tmp_path / "flat", optimizer, node_of, exchange=TOPK | keys)
     assert not plain.flat.autograd_gradients
     torch.testing.assert_close(found_P, expected_P, rtol=1e-5, atol=1e-6)

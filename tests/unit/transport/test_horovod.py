@@ -45,6 +45,7 @@ import os, torch, hpctrain
 from hpctrain.exchange import Dense, Topk
 from hpctrain.transport import mpi
 from hpctrain.transport.horovod_reducer import HorovodReducer, add_process_sets
+from hpctrain.transport.horovod_reducer import make_horovod_reducer
 from hpctrain.transport.topology import Topology
 
 world = mpi.start()
@@ -72,8 +73,8 @@ if part.size == 2:  # without the third rank
 topk = Topk(gives="gradient", dense_backend="horovod")
 assert mean_gradient(topk, world) == (3.0, (2, 2, 0)[world.rank])
 node = HorovodReducer(part, names=["a"]) if part.size == 2 else None
-everyone = HorovodReducer(world, names=["a"])
-assert "by mpi4py: Horovod runs on fewer ranks" in everyone.algorithm
+everyone = make_horovod_reducer(world, names=["a"])
+assert "(Horovod runs on fewer ranks)" in everyone.algorithm
 everyone.close()
 if node:
     assert "in a Horovod of 2 ranks" in node.algorithm

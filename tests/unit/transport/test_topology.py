@@ -104,7 +104,7 @@ def test_a_broadcast_reaches_every_rank_and_enters_each_node_once(
 @pytest.mark.cold
 def test_importing_topology_loads_neither_torch_nor_mpi() -> None:
     code = (
-        "import sys, hpctrain.transport.topology, hpctrain.transport.launcher_env\n"
+        "import sys, hpctrain.transport.topology, hpctrain.host.launcher_env\n"
         "assert not {'torch', 'mpi4py', 'horovod'} & set(sys.modules)"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

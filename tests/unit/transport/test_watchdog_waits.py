@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from hpctrain.exchange.bucket_pipeline import BucketPipeline
-from hpctrain.transport import private_tmpdir
+from hpctrain.host import private_tmpdir
 from hpctrain.transport.failure_detection.thread_stacks import get_thread_wait_and_line
 
 

@@ -4,8 +4,8 @@ import os
 
 import pytest
 
-from hpctrain.transport import openmp_binding
-from hpctrain.transport.openmp_binding import BINDING_VARIABLES, release_openmp_binding
+from hpctrain.host import openmp_binding
+from hpctrain.host.openmp_binding import BINDING_VARIABLES, release_openmp_binding
 
 INHERITED = set(range(8))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.errors import BackendError
-from hpctrain.transport.launcher_env import (
+from hpctrain.host.launcher_env import (
     LauncherInfo,
     check_launcher_matches_mpi,
     detect_launcher_from_env,

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.transport.launcher_env import detect_launcher_from_env, detect_torch_launcher
+from hpctrain.host.launcher_env import detect_launcher_from_env, detect_torch_launcher
 
 REMOVED_ENV = "HPCTRAIN_REMOVED_BINDING"
 """Environment variable that holds the removed settings, also for the program of `hpctrain run`."""

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from hpctrain.host import compile_caches
+from hpctrain.host import private_tmpdir as private_folder_
+from hpctrain.host.private_tmpdir import make_private_dir
 from hpctrain.launch import mpirun_session_dir
-from hpctrain.transport import compile_caches
-from hpctrain.transport import private_tmpdir as private_folder_
-from hpctrain.transport.private_tmpdir import make_private_dir
 
 
 @pytest.fixture

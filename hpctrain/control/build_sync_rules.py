@@ -1,4 +1,4 @@
-"""Builds the communicating parts of training: gradient reduction and model synchronization.
+"""Builds the rules that synchronize the replicas of a model, and the samples that compare them.
 
 A replica is a group of ranks that reduce their gradients together and so hold identical
 parameters. Sync rules, such as local SGD's periodic averaging, synchronize different replicas.
@@ -7,25 +7,18 @@ parameters. Sync rules, such as local SGD's periodic averaging, synchronize diff
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
-from hpctrain.control.build_optimizer import build_optimizer, has_private_gradient
-from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import DataSets, Samples, Spec
-from hpctrain.exchange.base import Exchange, adopt_exchange
-from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
-from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import SyncConfig
 from hpctrain.sync.optimizer_guard import OptimizerGuard
@@ -36,80 +29,10 @@ from hpctrain.sync.rule import RuleContext
 from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.rule_order import check_groups_nested
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
-from hpctrain.transport.network_hierarchy import RankGroupResolver
-from hpctrain.transport.tensor_collectives import CollectivesPool, LazyCollectivesPool
+from hpctrain.transport.tensor_collectives import CollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
-
-
-def build_exchange_and_optimizer(
-    run: Run,
-    comm: Communicator,
-    flat: FlatModel,
-    scopes: RankGroupResolver,
-    sizing: BucketSizing,
-    connections: ExitStack,
-) -> tuple[ReplicaLayout, Exchange, Optimizer | NoOpOptimizer]:
-    """Build the optimizer and the object that reduces gradients across ranks.
-
-    The ranks are first divided into replicas, which are groups that reduce their gradients together
-    and so hold identical parameters; that layout is returned too. Closing `connections` ends the
-    exchange's collectives on tensors. Collective.
-
-    Raises:
-        HpctrainError: The exchange does not fit these ranks.
-    """
-    device = flat.params_P.device
-    replicas = ReplicaLayout.from_replica_indices(comm, scopes(run.exchange.scope))
-    make_reducer = partial(
-        make_dense_reducer,
-        comm=replicas.replica_comm,
-        device=device,
-        stall_check_s=run.watchdog.warn_s,
-        abort_s=run.watchdog.abort_s or None,  # 0 means no timeout
-        gradient_bytes=flat.grads_P.nbytes,
-    )
-    for regularizer in run.regulariser:
-        if regularizer.draws_on_device:
-            # A replica's ranks must draw equal random numbers, which depend on the GPU model.
-            check_same_gpu_model(replicas.replica_comm, device, regularizer.kind)
-
-    pool = LazyCollectivesPool(replicas.replica_comm)
-    connections.callback(pool.close)
-    network_group = None
-    if run.exchange.sums_inside_groups:  # with the slice leaders of `transport/multi_leader/`
-        network_group = scopes("group")[comm.rank]
-    context = ExchangeContext(
-        flat,
-        replicas.replica_comm,
-        make_reducer,
-        run.optimiser,
-        moved=bool(run.regulariser),
-        run_sizing=sizing,
-        group=network_group,
-        seed=run.seed,
-        pool=pool,
-        scopes=scopes,
-        has_private_gradient=has_private_gradient(run),
-    )
-
-    with warn_if_slow("connecting the ranks to exchange gradients"):
-        settings = run.exchange.for_device(on_cpu=context.on_host)
-        horovod_groups = settings.horovod_groups(replicas.replica_of_rank, comm.topology.node_of)
-        if horovod_groups:
-            # Registering is collective over the whole job, so the exchange cannot do it: it has
-            # only its replica's communicator.
-            register_horovod_process_sets(comm, horovod_groups, run.watchdog.warn_s)
-        # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
-        exchange = adopt_exchange(run.exchange.build(context))
-
-    optimizer = build_optimizer(run, flat, exchange)
-    optimizer.distribute_work(replicas.replica_comm)
-
-    replicas = replicas.with_sender_counts(comm, exchange.state())
-    return replicas, exchange, optimizer
 
 
 def build_sync_rules(

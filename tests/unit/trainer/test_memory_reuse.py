@@ -15,9 +15,9 @@ import pytest
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.example_configs import EXAMPLES_DIR
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.control.memory_reuse import REUSE_MEMORY_ENV, may_reuse_memory
 from hpctrain.errors import UsageError
 from hpctrain.trainer import entrypoint
+from hpctrain.trainer.memory_reuse import REUSE_MEMORY_ENV, may_reuse_memory
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
@@ -28,7 +28,7 @@ pytestmark = [
 
 PROBE = """
 import json, os, sys
-from hpctrain.control.memory_reuse import start_reusing_memory
+from hpctrain.trainer.memory_reuse import start_reusing_memory
 
 # A process inherits the peak memory of the program that started it, but a fork does not.
 if os.fork():
@@ -143,7 +143,7 @@ def test_a_preloaded_library_wins_if_it_is_an_allocator(function, reuses, tmp_pa
     source = f"int {function}(void **block, unsigned long a, unsigned long n) {{ return 12; }}"
     command = ["cc", "-shared", "-fPIC", "-xc", "-", "-o", library]
     subprocess.run(command, input=source, text=True, check=True)
-    code = "from hpctrain.control.memory_reuse import may_reuse_memory; print(may_reuse_memory())"
+    code = "from hpctrain.trainer.memory_reuse import may_reuse_memory; print(may_reuse_memory())"
     assert run_python(code, LD_PRELOAD=library) == str(reuses)
 
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from hpctrain.errors import warn_user
-from hpctrain.transport.launcher_env import detect_launcher_from_env
-from hpctrain.transport.private_tmpdir import make_private_dir
+from hpctrain.host.launcher_env import detect_launcher_from_env
+from hpctrain.host.private_tmpdir import make_private_dir
 
 _Result = TypeVar("_Result")
 
