@@ -4,6 +4,9 @@
     python -m benchmarks.convergence.distilgpt2 train hpctrain powersgd horovod16
     python -m benchmarks.convergence.distilgpt2 table
 
+All methods train configs/shakespeare-distilgpt2-topk.toml, but the clock takes the place of its
+number of steps.
+
 `tune` tries learning rates of dense training in one process. `train` gives each method the same
 time, and needs root and an idle core for each node. `benchmarks.speed.real_model_step` shows which
 of Horovod's two formats is faster. All commands need `transformers`, and
@@ -14,13 +17,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 
 from benchmarks import figures
@@ -29,73 +32,72 @@ from benchmarks.convergence.peers import launch
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.convergence.whole_runs import ROOT, Result, read_results, store_result
 from benchmarks.faults.harness.results_file import markdown_table
+from hpctrain.config.loader import load_config
+from hpctrain.config.toml_write import config_to_toml
+from hpctrain.data.spec import DataSets
+from hpctrain.transport.threads import run_threads
 from tests.cluster.cluster import ClusterError
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 LOG = ROOT / "benchmarks/results/distilgpt2.jsonl"
-LEARNING_RATE = 3e-4
-"""In `tune`, 2e-4 and 4e-4 were level, and 1e-4 was worse."""
 NODES = 2
 TUNING_STEPS = 150
 BUDGET_S = 465
-CONTEXT = 128
 HELD_OUT_WINDOWS = 32
 
 
-def draw_windows() -> tuple[torch.Tensor, torch.Tensor]:
-    """Return shuffled (windows, CONTEXT) tokens to train on, and some of the text's last tenth."""
-    from transformers import AutoTokenizer
+def load_data() -> DataSets:
+    """Return the example's windows of tokens."""
+    run = load_config(distilgpt2_job.EXAMPLE).run
+    return run_threads(1, lambda comm: run.data.load(comm, run.seed))[0]
 
-    text = Path(os.environ["HPCTRAIN_DATA"], "text/tinyshakespeare.txt").read_text()
-    tokens_N = torch.tensor(AutoTokenizer.from_pretrained(distilgpt2_job.MODEL).encode(text))
-    windows_BT = tokens_N.unfold(0, CONTEXT, CONTEXT)
-    order_B = torch.randperm(len(windows_BT), generator=torch.Generator().manual_seed(1))
-    is_held_out_B = order_B >= 0.9 * len(windows_BT)
-    shuffled_BT = windows_BT[order_B]
-    return shuffled_BT[~is_held_out_B], shuffled_BT[is_held_out_B][:HELD_OUT_WINDOWS]
+
+def draw_held_out(data: DataSets) -> list[torch.Tensor]:
+    """Return the (windows, tokens) inputs and targets of evenly spaced validation windows."""
+    indices = np.linspace(0, len(data.test) - 1, HELD_OUT_WINDOWS).astype(np.int64)
+    return list(data.test.batch(indices, epoch=0))
 
 
 def try_learning_rate(rate: float) -> None:
     """Fine-tune without compression on the batches of all nodes, and store the held-out loss."""
-    train_BT, held_out_BT = draw_windows()
+    data = load_data()
+    order = np.random.default_rng(1).permutation(len(data.train))
     model = distilgpt2_job.load_model()
     optimizer = torch.optim.AdamW(model.parameters(), rate, fused=True)
-    for step, batch_BT in enumerate(train_BT.split(NODES)[:TUNING_STEPS]):
+    for step in range(TUNING_STEPS):
+        batch = data.train.batch(order[step * NODES : (step + 1) * NODES], epoch=0)
         optimizer.param_groups[0]["lr"] = rate * distilgpt2_job.lr_factor(step / TUNING_STEPS)
         optimizer.zero_grad()
-        model(batch_BT, labels=batch_BT).loss.backward()
+        distilgpt2_job.window_losses(model, *batch).mean().backward()
         optimizer.step()
-    curve = [[TUNING_STEPS, None, float(distilgpt2_job.evaluate(model, held_out_BT))]]
-    store_result(LOG, {"method": "tuning", "rate": rate, "curve": curve})
+    loss = float(distilgpt2_job.evaluate(model, *draw_held_out(data)))
+    store_result(LOG, {"method": "tuning", "rate": rate, "curve": [[TUNING_STEPS, None, loss]]})
 
 
 def config_text(budget_s: float) -> str:
-    """Return every method's configuration: the methods of full.toml, at a fixed batch size."""
+    """Return the example, with a clock that sets the learning rate and ends the job."""
     job = distilgpt2_job.__name__
-    return f"""
-data = {{kind="{job}:load_windows", task="own"}}
-model = {{kind="{job}:TimedFineTuning", args={{budget_s={budget_s}}}}}
-optimizer = {{kind="adamw", betas=[0.9, 0.999], weight_decay=0.01}}
-lr = {{base={LEARNING_RATE}, schedule="{job}:follow_clock"}}
-exchange = {{kind="topk", density=0.01, dense_backend="horovod"}}
-topology = {{groups="auto"}}
-batch = {{batch_global={NODES}, measure="on"}}
-train = {{steps=100000}}  # the model ends the job
-evaluate = {{every_epochs=0.0}}
-"""
+    settings = [
+        f'model={{kind="{job}:TimedFineTuning", args={{budget_s={budget_s}}}}}',
+        f'lr.schedule="{job}:follow_clock"',
+        "lr.warmup_epochs=0.0",  # the schedule includes the warm-up
+        "train.steps=100000",
+        "evaluate.every_epochs=0.0",
+    ]
+    return config_to_toml(load_config(distilgpt2_job.EXAMPLE, settings).run)
 
 
 def fine_tune(methods: Sequence[str], budget_s: float = BUDGET_S) -> None:
     """Run one job for each method, and store its result."""
     distilgpt2_job.load_model()  # the nodes read it from the cache
-    tokens = draw_windows()
+    held_out = draw_held_out(load_data())
     with start_cluster(NODES, rate="1gbit") as (cluster, home):
         for method in methods:
             folder = home / method
             folder.mkdir()
-            torch.save(tokens, folder / distilgpt2_job.TOKENS_FILE)
+            torch.save(held_out, folder / distilgpt2_job.HELD_OUT_FILE)
             result_file = folder / distilgpt2_job.RESULT_FILE
             try:
                 launch.run_job(cluster, folder, method, config_text(budget_s), per_node=1)

@@ -1,7 +1,7 @@
-"""The data, the model and the learning rate schedule of `distilgpt2.py`.
+"""The clock and the learning rate schedule that `distilgpt2.py` adds to the shipped example.
 
 The model keeps the time, evaluates itself and ends the job, so that all methods are measured by
-the same code. Dropout is off, so that two runs differ only by their communication.
+the same code.
 """
 
 from __future__ import annotations
@@ -14,31 +14,32 @@ from pathlib import Path
 
 import torch
 from torch import Tensor, distributed, nn
-from torch.utils.data import TensorDataset
+from torch.nn.functional import cross_entropy
 
 from benchmarks.convergence.peers.ddp_peer import init_gloo
+from hpctrain.config.loader import load_config
 
-MODEL = "distilbert/distilgpt2"
-TOKENS_FILE = "tokens.pt"
+EXAMPLE = Path(__file__).resolve().parents[2] / "configs/shakespeare-distilgpt2-topk.toml"
+HELD_OUT_FILE = "held_out.pt"
 RESULT_FILE = "result.json"
 WARMUP = 0.1
 EVALUATIONS = 10
 
 
 def load_model() -> nn.Module:
-    """Return the pretrained model."""
+    """Return the example's pretrained model."""
     import transformers
 
-    model: nn.Module = transformers.AutoModelForCausalLM.from_pretrained(
-        MODEL, use_cache=False, attn_pdrop=0.0, embd_pdrop=0.0, resid_pdrop=0.0
-    )
+    args = load_config(EXAMPLE).run.model.args
+    model: nn.Module = transformers.AutoModelForCausalLM.from_pretrained(**args)
     return model
 
 
-def load_windows() -> tuple[TensorDataset, TensorDataset]:
-    """Return the training and the held-out windows of tokens, which are also their targets."""
-    train_BT, held_out_BT = torch.load(TOKENS_FILE)
-    return TensorDataset(train_BT, train_BT), TensorDataset(held_out_BT, held_out_BT)
+def window_losses(module: nn.Module, inputs_BT: Tensor, targets_BT: Tensor) -> Tensor:
+    """Return the (B,) mean losses of windows of tokens."""
+    logits_ND = module(inputs_BT).logits.flatten(0, 1)
+    loss_N = cross_entropy(logits_ND, targets_BT.flatten(), reduction="none")
+    return loss_N.view_as(targets_BT).mean(1)
 
 
 def lr_factor(progress: float) -> float:
@@ -52,9 +53,10 @@ def follow_clock(epoch: float, epochs: float) -> float:
 
 
 @torch.no_grad()
-def evaluate(module: nn.Module, tokens_BT: Tensor) -> Tensor:
-    """Return the mean loss on a multiple of four windows."""
-    return torch.stack([module(part, labels=part).loss for part in tokens_BT.split(4)]).mean()
+def evaluate(module: nn.Module, inputs_BT: Tensor, targets_BT: Tensor) -> Tensor:
+    """Return the mean loss, computed four windows at a time."""
+    parts = zip(inputs_BT.split(4), targets_BT.split(4), strict=True)
+    return torch.cat([window_losses(module, *part) for part in parts]).mean()
 
 
 class TimedFineTuning(nn.Module):
@@ -71,18 +73,17 @@ class TimedFineTuning(nn.Module):
         self.net = load_model()
         self.train()
         rank, size = init_gloo()
-        self._held_out_BT = torch.load(TOKENS_FILE)[1][rank::size].contiguous()
+        self._held_out = [tokens_BT[rank::size] for tokens_BT in torch.load(HELD_OUT_FILE)]
         self._budget_s = budget_s
         self._intervals_s: list[float] = []
         """The set-up, and then each step."""
         self._curve = [[0, 0.0, self._evaluate()]]
         self._began_s = time.perf_counter()
 
-    def per_sample_loss(self, tokens_BT: Tensor, targets_BT: Tensor) -> Tensor:
+    def per_sample_loss(self, inputs_BT: Tensor, targets_BT: Tensor) -> Tensor:
         if self.training and torch.is_grad_enabled():
             self._read_clock()
-        loss: Tensor = self.net(tokens_BT, labels=targets_BT).loss
-        return loss.expand(len(tokens_BT))
+        return window_losses(self.net, inputs_BT, targets_BT)
 
     forward = per_sample_loss
 
@@ -102,7 +103,7 @@ class TimedFineTuning(nn.Module):
         self._began_s = time.perf_counter()
 
     def _evaluate(self) -> float:
-        total = evaluate(self.net, self._held_out_BT)
+        total = evaluate(self.net, *self._held_out)
         distributed.all_reduce(total)
         return float(total) / distributed.get_world_size()
 
