@@ -1,6 +1,5 @@
-"""Measure how fast array files are read, and what a start on large ones costs.
+"""Measure what a start on large or many array files costs.
 
-    python -m benchmarks.speed.array_files reading
     python -m benchmarks.speed.array_files start-up    # needs strace
     python -m benchmarks.speed.array_files release --checkout FOLDER    # beside another version
 
@@ -17,7 +16,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import h5py
@@ -27,95 +25,7 @@ from benchmarks.machine import describe_machine
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks/results/array_files.jsonl"
-SHAPE = (4000, 64, 64)
-ONE_ROW = (1, *SHAPE[1:])
-BATCH = 64
-TURNS = 5
-PACKED = {"dtype": "i2", "scale_factor": 0.001, "_FillValue": -32767}
-STORAGE = {
-    "contiguous.h5": {},
-    "chunked.h5": {"chunks": ONE_ROW},
-    "compressed.h5": {"chunks": ONE_ROW, "compression": "gzip"},
-    "long-chunks.h5": {"chunks": True, "compression": "gzip"},
-    "classic.nc": {},
-    "contiguous.nc": {},
-    "chunked.nc": {"chunksizes": ONE_ROW},
-    "compressed.nc": {"chunksizes": ONE_ROW, "zlib": True, **PACKED},
-    "chunked.zarr": {"chunks": ONE_ROW, "compressors": None},
-    "compressed.zarr": {"chunks": ONE_ROW},
-}
-
-
-class Pairs:
-    """The dataset that one would write by hand, on arrays that stay open."""
-
-    def __init__(self, file):
-        self.inputs = file["x"]
-        self.targets = file["y"]
-
-    def __getitem__(self, row):
-        return np.asarray(self.inputs[row]), np.asarray(self.targets[row])
-
-
-def write_and_open(name, inputs):
-    """Write a file, and open it with each library that returns its decoded values."""
-    import netCDF4
-    import xarray
-    import zarr
-
-    targets = inputs.mean((1, 2))
-    if name.endswith(".h5"):
-        with h5py.File(name, "w") as file:
-            file.create_dataset("x", data=inputs, **STORAGE[name])
-            file["y"] = targets
-        return {"h5py": h5py.File(name, locking=False)}
-    dataset = xarray.Dataset({"x": (["n", "h", "w"], inputs), "y": ("n", targets)})
-    encoding = {"x": STORAGE[name]}
-    if name.endswith(".zarr"):
-        dataset.to_zarr(name, encoding=encoding, consolidated=False)
-        return {"zarr": zarr.open(name, mode="r")}
-    form = "NETCDF3_64BIT" if name == "classic.nc" else "NETCDF4"
-    dataset.to_netcdf(name, format=form, encoding=encoding)
-    readers = {"xarray": xarray.open_dataset(name, cache=False).variables}
-    if form == "NETCDF4" and "scale_factor" not in STORAGE[name]:
-        readers["h5py"] = h5py.File(name, locking=False)
-    readers["netCDF4"] = netCDF4.Dataset(name)
-    readers["netCDF4"].set_auto_mask(False)
-    return readers
-
-
-def samples_per_second(batches):
-    started = time.perf_counter()
-    count = 0
-    for inputs, _ in batches:
-        count += len(inputs)
-        if time.perf_counter() - started > 0.3:
-            break
-    return count / (time.perf_counter() - started)
-
-
-def measure_reading():
-    from torch.utils.data import DataLoader
-
-    from hpctrain.data import ArrayFiles
-    from hpctrain.transport.threads import run_threads
-
-    rng = np.random.default_rng(0)
-    inputs = rng.standard_normal(SHAPE, "f4").round(2)
-    for name in STORAGE:
-        peers = write_and_open(name, inputs)
-        config = ArrayFiles(inputs=f"{name}:x", targets=f"{name}:y")
-        (data,) = run_threads(1, lambda comm, config=config: config.load(comm, 0))
-        rates = {reader: [] for reader in ("hpctrain", *peers)}
-        for _ in range(TURNS):
-            batches = rng.permutation(len(data.train)).reshape(-1, BATCH)
-            rates["hpctrain"].append(samples_per_second(data.train.batch(b, 0) for b in batches))
-            for reader, file in peers.items():
-                loader = DataLoader(Pairs(file), batch_sampler=data.train.rows[batches].tolist())
-                rates[reader].append(samples_per_second(loader))
-        medians = {reader: round(statistics.median(found)) for reader, found in rates.items()}
-        yield {"file": name, **medians, "warnings": len(data.warnings)}
-
+TURNS = 3
 
 START = """
 import json, resource, sys, hpctrain
@@ -170,7 +80,7 @@ def measure_start_up():
 
 
 TIME_LOADING = """
-import json, sys, time, numpy, torch
+import json, sys, time, torch
 from hpctrain.data import ArrayFiles
 from hpctrain.transport.threads import run_threads
 
@@ -178,14 +88,9 @@ for line in sys.stdin:
     config = ArrayFiles(**json.loads(line))
     started = time.perf_counter()
     (data,) = run_threads(1, lambda comm: config.load(comm, 0))
-    loaded = time.perf_counter()
-    rng = numpy.random.default_rng(0)
-    count = 0
-    while time.perf_counter() - loaded < 0.3 or count < 1000:
-        count += len(data.train.batch(rng.choice(len(data.train), 64, replace=False), 0)[0])
-    rate = count / (time.perf_counter() - loaded)
+    seconds = time.perf_counter() - started
     data.close()
-    print(json.dumps({"start_s": loaded - started, "samples_per_s": rate}), flush=True)
+    print(seconds, flush=True)
 """
 
 
@@ -204,45 +109,38 @@ def write_days(name, first_day, values):
 
 
 def write_release_cases():
-    """Write the files, and yield each case's keys of [data] and its number of turns."""
-    inputs = np.random.default_rng(0).standard_normal(SHAPE, "f4").round(2)
-    for name in STORAGE:
-        if name != "long-chunks.h5":
-            write_and_open(name, inputs)
-            yield {"inputs": f"{name}:x", "targets": f"{name}:y"}, TURNS
-    write_days("days.nc", 0, inputs)
-    yield {"inputs": "days.nc:x", "targets": "days.nc:x", "lead": 1, "standardize": True}, TURNS
+    """Write 10,000 files in each format, and yield each case's keys of [data]."""
+    inputs = np.random.default_rng(0).standard_normal((4, 12, 16), "f4").round(2)
     for number in range(10_000):
-        write_days(f"part{number}.nc", 4 * number, inputs[:4, :12, :16])
+        write_days(f"part{number}.nc", 4 * number, inputs)
         with h5py.File(f"part{number}.h5", "w") as file:
-            file["x"] = inputs[:4, :12, :16]
+            file["x"] = inputs
     for name, lead in (("part*.h5:x", 0), ("part*.nc:x", 0), ("part*.nc:x", 1)):
-        yield {"inputs": name, "targets": name, "lead": lead, "standardize": True}, 3
+        yield {"inputs": name, "targets": name, "lead": lead, "standardize": True}
 
 
 def measure_beside_release(checkout):
-    """Load and read the same files in turns with this version and with another checkout."""
+    """Load the same files in turns with this version and with another checkout."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     command = [sys.executable, "-c", TIME_LOADING]
     with (
         subprocess.Popen(command, cwd=checkout, **pipes) as release,
         subprocess.Popen(command, cwd=ROOT, **pipes) as current,
     ):
-        for keys, n_turns in write_release_cases():
+        for keys in write_release_cases():
             turns = {"release": [], "current": []}
-            for _ in range(n_turns):
+            for _ in range(TURNS):
                 for found, process in zip(turns.values(), (release, current), strict=True):
                     print(json.dumps(keys | {"root": os.getcwd()}), file=process.stdin, flush=True)
-                    found.append(json.loads(process.stdout.readline()))
+                    found.append(float(process.stdout.readline()))
             yield keys | {
-                f"{version}_{name}": round(statistics.median(turn[name] for turn in found), 2)
-                for name in ("start_s", "samples_per_s")
+                f"{version}_start_s": round(statistics.median(found), 2)
                 for version, found in turns.items()
             }
 
 
 def main():
-    measurements = {"reading": measure_reading, "start-up": measure_start_up}
+    measurements = {"start-up": measure_start_up}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("measurement", choices=[*measurements, "release"])
     parser.add_argument("--checkout", type=os.path.abspath, help="the other version's source")
