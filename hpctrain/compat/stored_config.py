@@ -59,6 +59,8 @@ def find_example_with_replicas(
         return None
     full = read_example("full")
     with_leader = read_example("full-leader")
+    if file != full:  # Releases 0.8.0 and 0.9.0 had the size that `full-leader` still has.
+        full["batch"]["micro_batch"] = with_leader["batch"]["micro_batch"]
     if file != full:  # The examples of release 0.7.0 lack this key.
         del full["batch"]["micro_batch"]
         del with_leader["batch"]["micro_batch"]

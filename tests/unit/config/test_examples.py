@@ -226,3 +226,12 @@ def test_the_old_path_of_a_moved_example_works_only_in_a_checkout(name, tmp_path
     shutil.copytree(ROOT / "configs", tmp_path / "configs")
     with pytest.raises(ConfigError, match="no such file"):
         load_config(tmp_path / "configs" / f"{name}.toml")
+
+
+@pytest.mark.parametrize("line", ["micro_batch = 128", "micro_batch = 32", ""])
+def test_a_copy_of_full_from_any_release_can_be_divided_into_replicas(line: str) -> None:
+    text = (ROOT / "configs/full.toml").read_text()
+    assert "micro_batch = 128" in text
+    Path("my.toml").write_text(text.replace("micro_batch = 128", line))
+    run = load_config(Path("my.toml"), ["exchange.scope=node"]).run
+    assert [rule.kind for rule in run.sync] == ["leader"]
