@@ -126,6 +126,16 @@ def test_a_loop_stays_resumable_until_the_script_exits_with_0(name, call, tmp_pa
     assert (second.returncode, take_steps(tmp_path)) == (0, later_steps), second.stderr
 
 
+def test_a_script_may_delete_its_run_folder_after_finalizing(tmp_path: Path) -> None:
+    ending = AFTER_MAIN + "import shutil\nshutil.rmtree('run')"
+    (tmp_path / "train.py").write_text(HEAD + TRACKED.format(leave="break", ending=ending))
+    command = [sys.executable, "train.py", "Finalize"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert result.returncode == 0, result.stderr
+    assert "was moved or deleted before the script's exit" in result.stderr
+    assert not (tmp_path / "run").exists()
+
+
 def launch_two_ranks(jobs, body, call):
     (jobs.folder / "train.py").write_text(HEAD + body)
     job = jobs.run(2, sys.executable, "train.py", call)

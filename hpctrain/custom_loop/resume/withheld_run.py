@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
-from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
+from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, warn_user
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.run_folder import FinalState, RunFolder, make_write_error
 
@@ -43,7 +43,13 @@ class WithheldRun:
         Raises:
             WriteError: The checkpoint could not be published.
         """
-        if self._rank == 0:
+        if self._rank == 0 and not self._folder.path.exists():
+            warn_user(
+                f"{self._folder.path} was moved or deleted before the script's exit, so its final "
+                "checkpoint has kept its temporary name. To keep that checkpoint, call join() "
+                "before MPI.Finalize() or hvd.shutdown()"
+            )
+        elif self._rank == 0:
             if code == EXIT_COMPLETE:
                 self._publish_checkpoint()
             states: dict[int, FinalState] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
