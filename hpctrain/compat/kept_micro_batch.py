@@ -12,17 +12,22 @@ from hpctrain.config.run_config import Run
 
 _EARLIER_SIZE = 32
 _PRESENT_SIZE = 128
+_METHODS = {"exchange": "topk", "batch": "diversity"}
 
 
 def keep_micro_batch(requested: LoadedConfig, saved: Run | None) -> LoadedConfig:
     """Return `requested`, but with the saved size if only the example's change has replaced it.
 
-    The example is recognized by its model and data, because users and `submit` copy the file.
+    The example is recognized by its kinds, because users and `submit` copy the file.
     """
     run = requested.run
     if saved is None or requested.origins.get(("batch", "micro_batch")) == "--set":
         return requested
-    is_example = (run.model.kind, run.data.kind) == ("cnn", "idx")
+    has_methods = all(
+        getattr(run, table).kind == kind or requested.origins.get((table, "kind")) == "--set"
+        for table, kind in _METHODS.items()
+    )
+    is_example = has_methods and (run.model.kind, run.data.kind) == ("cnn", "idx")
     sizes = saved.batch.micro_batch, run.batch.micro_batch
     if not is_example or sizes != (_EARLIER_SIZE, _PRESENT_SIZE):
         return requested

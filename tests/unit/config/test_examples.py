@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from hpctrain.cli.main import run_command_line
+from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.config import example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.config_base import import_user_function
@@ -235,3 +236,16 @@ def test_a_copy_of_full_from_any_release_can_be_divided_into_replicas(line: str)
     Path("my.toml").write_text(text.replace("micro_batch = 128", line))
     run = load_config(Path("my.toml"), ["exchange.scope=node"]).run
     assert [rule.kind for rule in run.sync] == ["leader"]
+
+
+@pytest.mark.parametrize(
+    ("example", "overrides", "size"),
+    [("full", [], 32), ("full", ["exchange.kind=dense"], 32), ("fashion-cnn", [], 128)],
+)
+def test_only_a_run_of_full_keeps_its_earlier_micro_batch(
+    example: str, overrides: list[str], size: int
+) -> None:
+    Path("my.toml").write_text(f'base = "{ROOT}/configs/{example}.toml"\nbatch.micro_batch = 128')
+    requested = load_config(Path("my.toml"), overrides)
+    saved = load_config(Path("my.toml"), [*overrides, "batch.micro_batch=32"]).run
+    assert keep_micro_batch(requested, saved).run.batch.micro_batch == size
