@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.errors import EXIT_INTERNAL, EXIT_STOPPED
-from hpctrain.runs.checkpoint.manifest import find_newest_step
+from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path, find_newest_step
 from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE
 from hpctrain.runs.status import read_status
 from tests.support.needs import needs_horovod
@@ -132,8 +132,17 @@ def test_a_script_may_delete_its_run_folder_after_finalizing(tmp_path: Path) -> 
     command = [sys.executable, "train.py", "Finalize"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert result.returncode == 0, result.stderr
-    assert "was moved or deleted before the script's exit" in result.stderr
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize("call", ["copytree", "move"])
+def test_a_run_that_is_copied_after_finalizing_has_its_final_model(call, tmp_path):
+    ending = AFTER_MAIN + f"import shutil\nshutil.{call}('run', 'home')"
+    (tmp_path / "train.py").write_text(HEAD + TRACKED.format(leave="break", ending=ending))
+    command = [sys.executable, "train.py", "Finalize"]
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
+    assert result.returncode == 0, result.stderr
+    assert find_checkpoint_at_path(tmp_path / "home").step == 3
 
 
 def launch_two_ranks(jobs, body, call):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
-from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, warn_user
+from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.run_folder import FinalState, RunFolder, make_write_error
 
@@ -12,8 +12,9 @@ from hpctrain.runs.run_folder import FinalState, RunFolder, make_write_error
 class WithheldRun:
     """A run whose final checkpoint is written, but counts only if the script exits with code 0.
 
-    In that checkpoint, a loop that was left early is finished. Until the exit it therefore keeps
-    its temporary name, which the next launch deletes, and the run stays locked and "running".
+    In that checkpoint, a loop that was left early is finished. Until the exit it therefore has a
+    provisional name, and the run stays locked and "running". Commands that read a model find it
+    under that name, but the next launch deletes it.
 
     Args:
         rank: This rank.
@@ -43,20 +44,15 @@ class WithheldRun:
         Raises:
             WriteError: The checkpoint could not be published.
         """
-        if self._rank == 0 and not self._folder.path.exists():
-            warn_user(
-                f"{self._folder.path} was moved or deleted before the script's exit, so its final "
-                "checkpoint has kept its temporary name. To keep that checkpoint, call join() "
-                "before MPI.Finalize() or hvd.shutdown()"
-            )
-        elif self._rank == 0:
+        is_in_place = self._folder.path.exists()  # the script may have moved or deleted it
+        if is_in_place and self._rank == 0:
             if code == EXIT_COMPLETE:
                 self._publish_checkpoint()
             states: dict[int, FinalState] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
             state = states.get(code, "failed")
             at = self._progress
             self._folder.write_final_status(state, at.step, at.samples, at.epoch, code)
-        elif code not in (EXIT_COMPLETE, EXIT_STOPPED):
+        elif is_in_place and code not in (EXIT_COMPLETE, EXIT_STOPPED):
             self._folder.record_abort(self._rank, code)
         self._lock.exit_stack.close()
 

@@ -123,7 +123,7 @@ class Checkpointer:
         is reset to the best one (the leader).
         """
         self.withholds_saves = False
-        """True if new checkpoints keep their temporary name until `publish_checkpoint`."""
+        """True if new checkpoints have a provisional name until `publish_checkpoint`."""
         self.is_withheld = False
         """True if the latest checkpoint was started with `withholds_saves`."""
         self._diverged = False
@@ -336,6 +336,10 @@ class Checkpointer:
     def _temp_folder(self) -> Path:
         return self.folder / f"{manifest.step_folder_name(self._step)}.tmp-{self.attempt}"
 
+    @property
+    def _withheld_folder(self) -> Path:
+        return self._temp_folder.with_suffix(f".end-{self.attempt}")
+
     def _write_snapshot(self, snapshot: CheckpointSnapshot) -> None:
         check = run_in_background(lambda: self._raise_if_non_finite(snapshot))
         eviction = run_in_background(self._evict_previous_checkpoint)
@@ -383,7 +387,9 @@ class Checkpointer:
             if size_bytes != expected["bytes"]:
                 raise OSError(f"{name} has {size_bytes} bytes; {expected['bytes']} were written")
         manifest.write_manifest(self._temp_folder, self._step, self.size, files)
-        if not self.is_withheld:
+        if self.is_withheld:
+            self._temp_folder.rename(self._withheld_folder)
+        else:
             self.publish_checkpoint()
 
     def publish_checkpoint(self) -> None:
@@ -393,7 +399,8 @@ class Checkpointer:
             OSError: The rename fails, or another job has taken the run over.
         """
         self.before_change()
-        manifest.finalize_checkpoint_folder(self._temp_folder, self._step, self.attempt)
+        written = self._withheld_folder if self.is_withheld else self._temp_folder
+        manifest.finalize_checkpoint_folder(written, self._step, self.attempt)
         try:
             self._delete_old_checkpoints(self.config.keep)
         except OSError as error:
