@@ -330,7 +330,7 @@ class MpiCommunicator(CommunicatorBase):
         """Start all transfers with little Python for each, since there may be hundreds. Local."""
         buffers = [*sends.values(), *receives.values()]
         sizes = [buffer.nbytes for buffer in buffers]
-        if not sizes or min(sizes) == 0 or max(sizes) > large_counts.MAX_COUNT:
+        if not sizes or min(sizes) == 0 or max(sizes) >= large_counts.MAX_COUNT:
             return super().isend_irecv(sends, receives, tag)
         began_s = time.perf_counter()
         tag += _FIRST_USER_TAG
