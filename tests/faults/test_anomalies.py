@@ -77,8 +77,8 @@ def test_a_configured_run_on_gpus_reports_a_slow_node_and_a_loss_spike(
 ):
     backward = train_step._backward_micro_batch
 
-    def backward_with_spike(ctx, *arguments):
-        return backward(ctx, *arguments) * (
+    def backward_with_spike(ctx, *arguments, **keywords):
+        return backward(ctx, *arguments, **keywords) * (
             1000 if (ctx.comm.rank, ctx.clock.step) == (1, 49) else 1
         )
 
