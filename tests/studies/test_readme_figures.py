@@ -57,22 +57,23 @@ def test_the_table_of_short_steps_is_that_of_the_stored_results():
 
 
 def test_the_readme_quotes_the_stored_comparisons():
+    """The README rounds to ten seconds, because finer differences are noise."""
     methods = ("hpctrain", "powersgd", "horovod16")
     runs = distilgpt2.read_fine_tunings()
-    seconds = [distilgpt2.seconds_to_loss(runs[m], distilgpt2.target_loss(runs)) for m in methods]
-    expected = [[f"{value:.0f} s" if value else "not reached" for value in seconds]]
-    for case in ("resnet50", "resnet50-fast"):
-        step_s = {way: figures["step_s"] for way, figures in STEPS[case]["ways"].items()}
-        seconds = step_s["full"], step_s["powersgd"], min(step_s["horovod"], step_s["horovod16"])
-        expected.append([f"{value:.2f} s" for value in seconds])
+    loss = distilgpt2.target_loss(runs)
+    seconds = [[distilgpt2.seconds_to_loss(runs[method], loss) for method in methods]]
+    accuracies = set()
     for rate in full_times.RATES:
         runs = full_times.read_whole_runs(rate)
-        seconds = [median(run["step_s"] for run in runs[method]) for method in methods]
-        accuracies = [mean(run["accuracy"] for run in runs[method]) for method in methods]
-        expected.append([f"{s:.0f} s, {a:.1%}" for s, a in zip(seconds, accuracies, strict=True)])
+        seconds.append([median(run["step_s"] for run in runs[method]) for method in methods])
+        accuracies |= {f"{mean(run['accuracy'] for run in runs[m]):.0%}" for m in methods}
+    expected = [[f"{round(s, -1):.0f} s" if s else "not reached" for s in row] for row in seconds]
 
     _, *rows = re.findall(r"^\| (.*) \|$", (ROOT / "README.md").read_text(), re.M)
-    assert [row.replace("**", "").split(" | ")[-3:] for row in rows] == expected
+    assert [row.split(" | ")[-3:] for row in rows] == expected
+    assert f"loss {loss:.2f}" in rows[0]
+    (accuracy,) = accuracies
+    assert f"{accuracy} accuracy" in rows[1]
 
 
 @pytest.mark.parametrize(
@@ -88,7 +89,7 @@ def test_a_table_of_times_is_that_of_the_stored_results(script, results, page):
     assert script.format_table(record) in page.read_text()
     (command_row,) = (row for row in page.read_text().splitlines() if script.__name__ in row)
     (cpu,) = re.findall("EPYC|Xeon", record["machine"]["cpu"])
-    assert f"| {record['commit']} ({cpu}) |" in command_row
+    assert re.search(rf"\| {record['commit']} \([\d.]+, {cpu}\) \|", command_row)
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():
