@@ -299,11 +299,16 @@ MOVED = {
     ),
     "exchange:Exchange": "exchange.base:Exchange",
     "exchange:Quantise": "exchange:Quantize",
+    "launch.install.command_runner:check_cxx17_compiler": (
+        "launch.install.command_runner:check_cxx_compiler"
+    ),
+    "launch.install.horovod_build:replace_once": "launch.install.horovod_patches:replace_once",
     "launch.job_script:Parts": "launch.job_script:SchedulerBashSnippets",
     "models.cnn:Cnn": "models.config:Cnn",
     "models.gpt:Gpt": "models.config:Gpt",
     "models.logistic:Logistic": "models.config:Logistic",
     "models.mlp:Mlp": "models.config:Mlp",
+    "models.output_probe:preserve_generators": "models.module_snapshot:preserve_generators",
     "models.resnet20:Resnet20": "models.config:Resnet20",
     "optimizer.adamw:AdamW": "optimizer.config:AdamW",
     "optimizer.adamw:AdamWOptimiser": "optimizer.adamw:AdamWOptimizer",
