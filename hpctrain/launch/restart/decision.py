@@ -9,6 +9,7 @@ health check of the nodes after a failure.
 
 from __future__ import annotations
 
+import signal
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -163,6 +164,8 @@ def find_cause(attempt: Attempt) -> FailureReport | None:
     cause = find_first_report(attempt)
     if cause is None or cause.kind in ("lost", "crash"):
         return None
+    if cause.kind == "error" and _was_killed_at_time_limit(attempt):
+        return None  # a rank has outlived its launcher, and could not even print
     if cause.kind == "error" and cause.step is None and _was_rank_killed(attempt):
         return None  # a surviving rank has reported the killed rank's loss as its own error
     if cause.kind == "exit":
@@ -234,11 +237,19 @@ def _find_exit_code(attempt: Attempt) -> int:
 
 def _was_rank_killed(attempt: Attempt) -> bool:
     """Return True if the launcher's code proves that a rank died before any other failed."""
+    if _was_killed_at_time_limit(attempt):
+        return True
     # Before MPI starts, nothing aborts the other ranks, so every launcher has to kill them.
     keeps_code = attempt.launcher_keeps_code and attempt.wrote_status
     if attempt.launcher_code in _KILLED_BY_LAUNCHER_CODES and not keeps_code:
         return False
     return attempt.launcher_code > _SIGNAL_BASE
+
+
+def _was_killed_at_time_limit(attempt: Attempt) -> bool:
+    """Return True if the launcher has ended by SIGKILL after the job's time was up."""
+    was_killed = attempt.launcher_code == _SIGNAL_BASE + signal.SIGKILL
+    return was_killed and attempt.interruption == "time-limit"
 
 
 def _count_progress(attempt: Attempt, code: int, history: History) -> History:

@@ -60,6 +60,23 @@ def test_an_exception_that_recurs_at_the_same_step_ends_the_job():
     assert "KeyError in train.py:7 recurred after step 40" in job.last.reason
 
 
+@pytest.mark.parametrize("step", [None, 0, 40])
+@pytest.mark.parametrize("run_code", [None, 70])
+@pytest.mark.parametrize("keeps_code", [True, False])
+def test_an_exception_after_the_kill_at_the_time_limit_does_not_end_the_job(
+    step, run_code, keeps_code
+):
+    broken_pipe = FailureReport("error", 70, "n1", step, "BrokenPipeError in errors.py:236")
+    facts = {"run_code": run_code, "wrote_status": True, "launcher_keeps_code": keeps_code}
+    job = Job(retry_errors=False)
+    assert job.fail(broken_pipe, launcher_code=137, interruption="time-limit", **facts) == "requeue"
+    assert job.last.exit_code == 137
+
+
+def test_an_exception_before_the_first_step_ends_the_job_also_at_its_time_limit():
+    assert Job().fail(replace(BUG, step=0), interruption="time-limit") == "exit"
+
+
 def test_progress_does_not_lift_the_limit_on_all_attempts():
     job = Job(counts_all_attempts=False, max_total=200)
     actions = [job.fail(saved=step, **STOP) for step in range(1, 201)]
