@@ -36,7 +36,9 @@ al. 2021 (HiTopKComm, arXiv 2010.10458).
     partial_sums.py               the residual of an owner or a slice leader
     group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change for Adam
+    adam_bookkeeping.py           that rule in steps, rollbacks and checkpoints
     lookup_tables.py              which parameters that rule treats as lookup tables
+    weight_shift.py               the look-ahead of AdamW with gives = "update"
     dense_sums_gpu.py             the sums over NCCL
     update_writer.py              applies the received elements
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping

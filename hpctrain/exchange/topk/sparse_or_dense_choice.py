@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
+from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.gradient_shards import GradientShards
 from hpctrain.state import Counter
@@ -38,6 +39,7 @@ class SparseOrDenseSelector:
     """
 
     def __init__(self, config: TopkSettings, shards: GradientShards) -> None:
+        self._shards = shards
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
@@ -75,6 +77,16 @@ class SparseOrDenseSelector:
             self.is_dense = [always or by_timing for always, by_timing in reasons]
         else:
             self.is_dense = list(self._always_dense)
+
+    def densities(self, buckets: Sequence[GradientBucket]) -> dict[int, float]:
+        """Return the fraction of its bucket that this step sends, by parameter index. Local."""
+        densities: dict[int, float] = {}
+        for bucket, shards in zip(buckets, self._shards.by_bucket, strict=True):
+            density = 1.0
+            if not self.is_dense[bucket.index]:
+                density = sum(shard.k for shard in shards) / (bucket.stop - bucket.start)
+            densities |= dict.fromkeys(bucket.parameters, density)
+        return densities
 
     def retune_k_and_modes(
         self,

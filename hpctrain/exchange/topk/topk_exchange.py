@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 import torch
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.sparse_vector import SparseVector
@@ -39,7 +38,7 @@ from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipelin
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
+from hpctrain.exchange.topk.adam_bookkeeping import AdamBookkeeping
 from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.cpu_shards import CpuShards
@@ -48,23 +47,21 @@ from hpctrain.exchange.topk.gpu_shards import GpuShards
 from hpctrain.exchange.topk.gradient_route import choose_route
 from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShards, OwnShard
 from hpctrain.exchange.topk.group_routing import GroupRouting
-from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
 from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
+from hpctrain.exchange.topk.weight_shift import WeightShift
 from hpctrain.optimizer import AdamW
-from hpctrain.state import Counter, Placed, State
+from hpctrain.state import Counter, State
 from hpctrain.transport.bundled_transfers import run_together
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
-_LOOK_AHEAD_FRACTION = 0.5
-"""Fraction of the residual by which `TopkExchange.shift_parameters` shifts the parameters."""
 _NORM_EVERY_STEPS = 10
 """Interval in steps between two residual norms in metrics.jsonl."""
 _XI_NOT_MEASURED = (0.0, 0.0)
@@ -147,16 +144,14 @@ class TopkExchange(Exchange):
             "layout": ",".join(flat.names),
         }
         """Counters that identify the settings with which a checkpointed state was saved."""
-        self._weight_decay = 0.0
-        """AdamW's decoupled weight decay; that of SGD is added to the gradient instead."""
-        self._saved_params_P: torch.Tensor | None = None
-        """The true parameters, while `shift_parameters` has shifted the model's."""
+        self._adam = AdamBookkeeping(flat, context.comm)
+        self._shift: WeightShift | None = None
         optimizer = context.optimiser
         if self.gives == "update" and isinstance(optimizer, AdamW):
             self._fingerprint["optimiser"] = optimizer.kind
-            self._weight_decay = optimizer.weight_decay
+            self._writer.weight_decay = optimizer.weight_decay
             if config.feedback and self._senders.count > 1:  # only then is there a residual
-                self._saved_params_P = flat.params_P.clone()
+                self._shift = WeightShift(flat, self._shards)
 
         self._step = 0
         self._armed = False
@@ -167,8 +162,6 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
-        self._rollback_rule: tuple[torch.Tensor, Mapping[int, int]] | None = None
-        """Likewise the running means and the lookup tables of `adam_rule`."""
         selects_on_cpu = self._senders.count > 1 and context.on_host
         self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
 
@@ -240,46 +233,19 @@ class TopkExchange(Exchange):
         return None
 
     def enable_adam_rule(self, positions: Collection[int]) -> None:
-        config = self._config
-        if self.gives == "update" or config.rule == "plain" or not config.feedback:
-            return
-        shapes = enumerate(self._flat.shapes)
-        compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
-        # The rule gains little or nothing unless it can correct Adam's momentum, so it is enabled
-        # only if the first moment of every compressed parameter is accessible.
-        missing = [position for position in compressed if position not in positions]
-        if missing:
-            self.parameter_without_adam = self._flat.names[missing[0]] if self.selects else ""
-            return
-        if not positions:  # nothing is compressed, and the optimizer is not Adam
-            return
-        self.adam_rule = AdamRule(self._flat, compressed, config.density)
+        without_adam = self._adam.enable(self._config, positions)
+        self.adam_rule = self._adam.rule
         if self.selects:
-            self.algorithm += _ADAM_RULE_NOTE
+            self.parameter_without_adam = without_adam
+            self.algorithm += _ADAM_RULE_NOTE if self.adam_rule else ""
 
     def shift_parameters(self) -> None:
-        """With AdamW, shift the weights by updates that top-k has not sent yet. Collective.
-
-        The shift lasts while the gradient is computed. With M nodes or ranks that select on their
-        own, it is half of this one's error-feedback residual, times M:
-
-            w_m = w - M / 2 * residual_m
-
-        A gradient evaluated at w would ignore the updates that its own sender has computed but not
-        sent, and repeat them. Source: step-ahead partial error feedback
-        (openreview.net/forum?id=ejnVWfknCm), after Xu, Huo, Huang 2020, who apply the full
-        residual.
-        """
-        if self._saved_params_P is None:
-            return
-        params_P = self._flat.params_P
-        self._saved_params_P.copy_(params_P)
-        for region, residual_N in self._shards.iter_residuals():
-            params_P[region].sub_(residual_N, alpha=_LOOK_AHEAD_FRACTION * self._senders.count)
+        if self._shift:
+            self._shift.shift()
 
     def restore_shifted_parameters(self) -> None:
-        if self._saved_params_P is not None:
-            self._flat.params_P.copy_(self._saved_params_P)
+        if self._shift:
+            self._shift.restore()
 
     def arm(self, lr: float = 1.0) -> None:
         """Make the next backward pass start the top-k communication of gradient buckets. Local.
@@ -335,8 +301,11 @@ class TopkExchange(Exchange):
         if keep:
             self._commit_residuals(unused)
             self._shards.increment_adam_step_counts(unreached)
-            apply_s = self._update_model(unused)
-            self._update_adam_rule()
+            buckets = zip(self._buckets, self._shards.by_bucket, self._policy.is_dense, strict=True)
+            apply_s = self._writer.write_step(buckets, self._step, self._lr, unused)
+            if self.adam_rule:
+                densities = self._policy.densities(self._buckets) if self.selects else {}
+                self._adam.record_step(self._step, self.summed_gradient, densities)
             self._record_metrics()
             self._policy.retune_k_and_modes(
                 proposed_k=self._stats.proposed_k,
@@ -371,8 +340,7 @@ class TopkExchange(Exchange):
         """
         if self._rollback is None:
             self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
-            if self.adam_rule:
-                self._rollback_rule = self.adam_rule.squares_F, self.adam_rule.tables
+            self._adam.take_snapshot(self._step)
             for part in self._shards.iter_objects_with_residual():
                 part.take_residual_snapshot()
 
@@ -383,17 +351,14 @@ class TopkExchange(Exchange):
         self._policy.counts.restore_tuned_counts(counters)  # the measured times are kept
         for part in self._shards.iter_objects_with_residual():
             part.roll_back_residual()
-        if self.adam_rule and self._rollback_rule:
-            squares_F, self.adam_rule.tables = self._rollback_rule
-            self.adam_rule.set_squares(squares_F)
-            self.adam_rule.discard_sum()
+        self._adam.roll_back()
         self.drop_residual_snapshot()
         if self._armed:  # choose k again for the restored step number
             self.arm(self._lr)
 
     def drop_residual_snapshot(self) -> None:
         self._rollback = None
-        self._rollback_rule = None
+        self._adam.drop_snapshot()
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
 
@@ -418,19 +383,9 @@ class TopkExchange(Exchange):
         """
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
-        tensors = pack_state(self._shards)
-        if self.adam_rule:
-            counters["rule"] = "adam"
-            present = self.adam_rule.squares_F, self.adam_rule.tables
-            squares_F, tables = self._rollback_rule or present
-            if self.adam_rule.table_finder:
-                counters["finds_tables"] = True
-                counters["finds_rare_inputs"] = self.adam_rule.table_finder.finds_rare_inputs
-                # A tensor, because FSDP shards and replicas may find different tables.
-                kinds = [tables.get(position, 0) for position in range(len(self._flat.names))]
-                tensors["is_table"] = Placed(torch.tensor(kinds, dtype=torch.float32))
-            tensors["mean_squares"] = Placed(squares_F)
-        return State(tensors, counters | self._routing.counters)
+        adam = self._adam.state()
+        counters |= adam.counters | self._routing.counters
+        return State(pack_state(self._shards) | adam.tensors, counters)
 
     def load_state(self, state: State) -> None:
         """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
@@ -459,59 +414,14 @@ class TopkExchange(Exchange):
         self._step = int(state.counters["step"] or 0)
         unpack_state(self._shards, state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._policy.restore_k_and_modes(state.counters)
-        self._load_adam_rule(state)
-
-    def _load_adam_rule(self, state: State) -> None:
-        """Restore the rule for Adam, or turn it off in a run that was begun without it. Local."""
-        kept = read_kept_settings(state.counters)
-        if not kept.uses_adam_rule:
-            self.adam_rule = None
+        self._adam.load_state(state)
+        self.adam_rule = self._adam.rule
+        if not self.adam_rule:
             self.algorithm = self.algorithm.removesuffix(_ADAM_RULE_NOTE)
-        if self.adam_rule:
-            if not kept.finds_tables:
-                self.adam_rule.table_finder = None
-            elif self.adam_rule.table_finder:
-                self.adam_rule.table_finder.finds_rare_inputs = kept.finds_rare_inputs
-            if is_table := state.tensors.get("is_table"):
-                kinds = enumerate(is_table.tensor.int().tolist())
-                self.adam_rule.tables = {position: kind for position, kind in kinds if kind}
-            squares_F = torch.zeros_like(self.adam_rule.squares_F)
-            saved = state.tensors.get("mean_squares")
-            # The running means restart from zero if the compressed matrices have changed, which
-            # happens with other FSDP shards or another `dense_below`.
-            if saved and saved.shape == squares_F.shape:
-                squares_F.copy_(saved.tensor)
-            self.adam_rule.set_squares(squares_F)
-
-    def _update_adam_rule(self) -> None:
-        """Pass the summed gradient of this step to `adam_rule`. Collective."""
-        rule = self.adam_rule
-        if self._step in OBSERVED_STEPS and rule and rule.table_finder:
-            rule.tables = rule.table_finder.find(self._comm, rule.tables)
-        if not (self.adam_rule and self.selects):
-            return
-        densities: dict[int, float] = {}
-        for bucket, shards in zip(self._buckets, self._shards.by_bucket, strict=True):
-            density = 1.0
-            if not self._policy.is_dense[bucket.index]:
-                density = sum(shard.k for shard in shards) / (bucket.stop - bucket.start)
-            densities |= dict.fromkeys(bucket.parameters, density)
-        self.adam_rule.record_sum(
-            self.summed_gradient, densities, self._step, accumulates=self._accumulates
-        )
-
-    @property
-    def _accumulates(self) -> bool:
-        """True if a custom loop has already exchanged a gradient in this optimizer step."""
-        if self._rollback is None:
-            return False
-        snapshot_step, _ = self._rollback
-        return snapshot_step < self._step
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients."""
-        if self._step in OBSERVED_STEPS and self.adam_rule and self.adam_rule.table_finder:
-            self.adam_rule.table_finder.observe(self._buckets[bucket].parameters, self._borrowed)
+        self._adam.observe_gradients(self._step, self._buckets[bucket].parameters, self._borrowed)
         is_timed = self._pipeline.sequential
         self._node_sum.start(bucket, is_timed=is_timed)
         if feedback := self._cpu_feedback.get(bucket):
@@ -597,10 +507,9 @@ class TopkExchange(Exchange):
         """Begin the step of this rank's error feedback for a bucket. Local."""
         shard, feedback = own
         feedback.begin_step(lr, self._clip_factor, track_norm=_step_tracks_norm(self._step))
-        rule = None if self._policy.is_dense[bucket] else self.adam_rule
-        feedback.weights = rule.weights(shard.layout.start, shard.layout.stop) if rule else None
-        # The residual decays once per optimizer step, not once per accumulated pass.
-        feedback.decay = RESIDUAL_DECAY if rule and not self._accumulates else 1.0
+        selects = not self._policy.is_dense[bucket]
+        feedback.weights = self._adam.weights(shard.layout) if selects else None
+        feedback.decay = self._adam.residual_decay(self._step) if selects else 1.0
 
     def _locate_gradient(self, bucket: int) -> BorrowedGradient | None:
         """Return a bucket's gradient, if it is outside the flat vector. Local."""
@@ -663,52 +572,7 @@ class TopkExchange(Exchange):
         for shard, _ in self._shards.own.values():
             if shard.sparse is not None:
                 shard.sparse.revert_step(None)
-        if self.adam_rule:
-            self.adam_rule.discard_sum()
-
-    def _update_model(self, unused: Sequence[slice]) -> list[float]:
-        """Write the step's result into the model, and return the seconds for each bucket. Local."""
-        if self.gives == "gradient":
-            return self._apply_summed_updates()
-
-        # As in torch's optimizers, a parameter without a gradient must not move.
-        params_P = self._flat.params_P
-        unused_values = [params_P[region].clone() for region in unused]
-        self._apply_weight_decay()
-        apply_s = self._apply_summed_updates()
-        for region, values in zip(unused, unused_values, strict=True):
-            params_P[region] = values
-        return apply_s
-
-    def _apply_summed_updates(self) -> list[float]:
-        """Write the updates summed over all ranks into the weights or the gradient. Local.
-
-        Returns the seconds that this took for each bucket.
-
-        Subtracting an update costs one addition per sent element, not per parameter.
-        """
-        seconds = []
-        self._writer.begin_step()
-        for bucket, shards in zip(self._buckets, self._shards.by_bucket, strict=True):
-            began = time.perf_counter()
-            if self._policy.is_dense[bucket.index]:
-                self._writer.write_dense(bucket, shards)
-            else:
-                self._writer.write_sparse(bucket, shards, self._step)
-            seconds.append(time.perf_counter() - began)
-        self._writer.end_step()
-        return seconds
-
-    def _apply_weight_decay(self) -> None:
-        """Apply AdamW's decoupled weight decay to the parameters before the update. Local.
-
-        It is identical on all ranks, so it is neither communicated nor kept in a residual.
-        """
-        if not self._weight_decay:
-            return
-        for parameter in self._flat.typed_views(self._flat.params_P):
-            if parameter.dim() >= 2:  # biases and normalization weights do not decay
-                parameter.mul_(1.0 - self._lr * self._weight_decay)
+        self._adam.discard_step()
 
     def _record_metrics(self) -> None:
         self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._stats)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 
 import numpy as np
@@ -39,6 +40,45 @@ class UpdateWriter(ABC):
         self._flat = flat
         self._subtracts = route.target == "weights"
         self._sign = -1 if self._subtracts else 1
+        self.weight_decay = 0.0
+        """AdamW's decoupled weight decay, if top-k applies that optimizer. It is identical on all
+        ranks, so it is neither communicated nor kept in a residual.
+        """
+
+    def write_step(
+        self,
+        buckets: Iterable[tuple[GradientBucket, _Shards, bool]],
+        step: int,
+        lr: float,
+        unused: Sequence[slice],
+    ) -> list[float]:
+        """Write a step's sums, and return the seconds that each bucket took. Local.
+
+        Args:
+            buckets: Each bucket, its shards, and True if it was all-reduced densely.
+            step: The step number.
+            lr: The learning rate, for the weight decay.
+            unused: The slices of the flat vector whose parameters got no gradient.
+        """
+        self.begin_step()
+        # As in torch's optimizers, a parameter without a gradient must not move.
+        kept = [(region, self._vector_P[region].clone()) for region in unused if self._subtracts]
+        if self.weight_decay:
+            for parameter in self._flat.typed_views(self._vector_P):
+                if parameter.dim() >= 2:  # biases and normalization weights do not decay
+                    parameter.mul_(1.0 - lr * self.weight_decay)
+        seconds = []
+        for bucket, shards, is_dense in buckets:
+            began = time.perf_counter()
+            if is_dense:
+                self.write_dense(bucket, shards)
+            else:
+                self.write_sparse(bucket, shards, step)
+            seconds.append(time.perf_counter() - began)
+        self.end_step()
+        for region, values in kept:
+            self._flat.params_P[region] = values
+        return seconds
 
     def begin_step(self) -> None:
         """Prepare to write the buckets of a step."""

@@ -1,0 +1,162 @@
+"""Connects the rule for Adam (`adam_rule.py`) to top-k's steps, rollbacks and checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+from torch import Tensor
+
+from hpctrain.compat.kept_settings import read_kept_settings
+from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
+from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
+from hpctrain.params.flat import FlatModel
+from hpctrain.state import Counter, Placed, State
+from hpctrain.transport.communicator import Communicator
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import TopkSettings
+    from hpctrain.exchange.topk.gradient_shards import ShardLayout
+
+
+class _Snapshot(NamedTuple):
+    """What a rollback restores, and the number of the step that it returns to."""
+
+    step: int
+    squares_F: Tensor
+    tables: Mapping[int, int]
+
+
+class AdamBookkeeping:
+    """Keeps an exchange's rule for Adam up to date. Without a rule, its methods do nothing.
+
+    Only `record_step` is collective. Steps are counted in exchanges, from 0.
+
+    Attributes:
+        rule: None until `enable` succeeds, and in a run that began without the rule.
+    """
+
+    def __init__(self, flat: FlatModel, comm: Communicator) -> None:
+        self.rule: AdamRule | None = None
+        self._flat = flat
+        self._comm = comm
+        self._snapshot: _Snapshot | None = None
+
+    def enable(self, config: TopkSettings, positions: Collection[int]) -> str:
+        """Create the rule, given the parameters whose first moment in Adam can be reached.
+
+        Returns:
+            The name of a compressed parameter that prevents the rule, or "".
+        """
+        if config.gives == "update" or config.rule == "plain" or not config.feedback:
+            return ""
+        shapes = enumerate(self._flat.shapes)
+        compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
+        # The rule gains little or nothing unless it can correct Adam's momentum, so it is enabled
+        # only if the first moment of every compressed parameter is accessible.
+        missing = [position for position in compressed if position not in positions]
+        if missing:
+            return self._flat.names[missing[0]]
+        if positions:  # otherwise nothing is compressed, and the optimizer is not Adam
+            self.rule = AdamRule(self._flat, compressed, config.density)
+        return ""
+
+    def weights(self, shard: ShardLayout) -> SelectionWeights | None:
+        """Return the weights by which a shard's elements are ranked in this step."""
+        return self.rule.weights(shard.start, shard.stop) if self.rule else None
+
+    def residual_decay(self, step: int) -> float:
+        """Return the factor on the residuals: once per optimizer step, not per accumulated pass."""
+        return RESIDUAL_DECAY if self.rule and not self._accumulates(step) else 1.0
+
+    def observe_gradients(
+        self, step: int, positions: Sequence[int], borrowed: Mapping[int, Tensor]
+    ) -> None:
+        """Show complete gradients to the search for lookup tables, in the steps that it needs."""
+        if step in OBSERVED_STEPS and self.rule and self.rule.table_finder:
+            self.rule.table_finder.observe(positions, borrowed)
+
+    def record_step(
+        self,
+        step: int,
+        read_sum: Callable[[int], Tensor | SparseVector],
+        densities: Mapping[int, float],
+    ) -> None:
+        """Update the rule from a step's sum; see `AdamRule.record_sum`. Collective.
+
+        `densities` is empty if the exchange never selects, as on a single node.
+        """
+        rule = self.rule
+        if rule is None:
+            return
+        if step in OBSERVED_STEPS and rule.table_finder:
+            rule.tables = rule.table_finder.find(self._comm, rule.tables)
+        if densities:
+            rule.record_sum(read_sum, densities, step, accumulates=self._accumulates(step))
+
+    def discard_step(self) -> None:
+        """Cancel the momentum correction of a step that is skipped."""
+        if self.rule:
+            self.rule.discard_sum()
+
+    def take_snapshot(self, step: int) -> None:
+        """Note the running means and the lookup tables before `step`, without a copy."""
+        if self.rule:
+            self._snapshot = _Snapshot(step, self.rule.squares_F, self.rule.tables)
+
+    def roll_back(self) -> None:
+        """Return to the snapshot, if there is one."""
+        if self.rule and self._snapshot:
+            self.rule.tables = self._snapshot.tables
+            self.rule.set_squares(self._snapshot.squares_F)
+            self.rule.discard_sum()
+
+    def drop_snapshot(self) -> None:
+        """Make the steps since the snapshot final."""
+        self._snapshot = None
+
+    def state(self) -> State:
+        """Return the rule's part of a checkpoint, as a rollback would leave it."""
+        if self.rule is None:
+            return State()
+        source = self._snapshot or self.rule
+        counters: dict[str, Counter] = {"rule": "adam"}
+        tensors = {}
+        if self.rule.table_finder:
+            counters["finds_tables"] = True
+            counters["finds_rare_inputs"] = self.rule.table_finder.finds_rare_inputs
+            # A tensor, because FSDP shards and replicas may find different tables.
+            kinds = [source.tables.get(position, 0) for position in range(len(self._flat.names))]
+            tensors["is_table"] = Placed(torch.tensor(kinds, dtype=torch.float32))
+        tensors["mean_squares"] = Placed(source.squares_F)
+        return State(tensors, counters)
+
+    def load_state(self, state: State) -> None:
+        """Restore the rule, or turn it off in a run that was begun without it."""
+        kept = read_kept_settings(state.counters)
+        if not kept.uses_adam_rule:
+            self.rule = None
+        rule = self.rule
+        if rule is None:
+            return
+        if not kept.finds_tables:
+            rule.table_finder = None
+        elif rule.table_finder:
+            rule.table_finder.finds_rare_inputs = kept.finds_rare_inputs
+        if is_table := state.tensors.get("is_table"):
+            kinds = enumerate(is_table.tensor.int().tolist())
+            rule.tables = {position: kind for position, kind in kinds if kind}
+        squares_F = torch.zeros_like(rule.squares_F)
+        saved = state.tensors.get("mean_squares")
+        # The running means restart from zero if the compressed matrices have changed, which
+        # happens with other FSDP shards or another `dense_below`.
+        if saved and saved.shape == squares_F.shape:
+            squares_F.copy_(saved.tensor)
+        rule.set_squares(squares_F)
+
+    def _accumulates(self, step: int) -> bool:
+        """Return True if a custom loop has already exchanged a gradient in this optimizer step."""
+        return self._snapshot is not None and self._snapshot.step < step
