@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import runpy
 import sys
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,6 +21,7 @@ from unittest.mock import patch
 import torch
 from torch import nn
 
+import hpctrain
 from hpctrain.batch.policy import Decision
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.trainer.trainer import Trainer
@@ -38,6 +40,8 @@ TOPK_RUNS = {
     "0.8.0/topk-slice-leaders-sgd": (8, 2),
     "0.9.0/topk-slice-leaders-adamw": (8, 2),
     "0.9.0/topk-slice-leaders-sgd": (4, 4),
+    "0.10.0/topk-adamw-defaults": (8, 1),
+    "0.10.0/topk-penalized-table": (2, 1),
 }
 """The configured runs with a top-k exchange, and their numbers of ranks in all and per node."""
 TOPK_SCRIPTS = {
@@ -89,25 +93,34 @@ def record_first_step() -> Iterator[Recording]:
         yield recorder.recording
 
 
-def record_script(script: str) -> None:
-    """Run a script whose model is one `nn.Sequential`, and write its recording."""
+@contextmanager
+def record_first_script_step() -> Iterator[Recording]:
+    """Record this process's ranks of a script whose model is one `nn.Sequential`."""
     recorder = _Recorder()
     forward = nn.Sequential.forward
     create = ScriptCheckpointState.__init__
+    own = threading.local()  # ranks may be threads
+
+    def note_and_create(state: ScriptCheckpointState, comm: Any, *args: Any, **named: Any) -> None:
+        own.state, own.rank = state, comm.rank
+        create(state, comm, *args, **named)
 
     def record_and_forward(model: nn.Sequential, inputs: torch.Tensor) -> Any:
-        state, comm = created.call_args.args[:2]
-        recorder.begin_step(comm.rank, state.collect_state)
+        recorder.begin_step(own.rank, own.state.collect_state)
         return forward(model, inputs)
 
     with (
-        patch.object(ScriptCheckpointState, "__init__", autospec=True) as created,
+        patch.object(ScriptCheckpointState, "__init__", note_and_create),
         patch.object(nn.Sequential, "forward", record_and_forward),
     ):
-        created.side_effect = create
+        yield recorder.recording
+
+
+def record_script(script: str) -> None:
+    """Run one rank of a script, and write its recording."""
+    with record_first_script_step() as recording:
         runpy.run_path(script, run_name="__main__")
-    rank = created.call_args.args[1].rank
-    torch.save(recorder.recording, f"first-step.{rank}.pt")
+    torch.save(recording, f"first-step.{hpctrain.rank()}.pt")
 
 
 def read_script_recording(folder: Path) -> Recording:

@@ -51,6 +51,8 @@ V080 = RELEASED / "0.8.0"
 V080_EXPECTED = json.loads((V080 / "expected.json").read_text())
 V090 = RELEASED / "0.9.0"
 V090_EXPECTED = json.loads((V090 / "expected.json").read_text())
+V0100 = RELEASED / "0.10.0"
+V0100_EXPECTED = json.loads((V0100 / "expected.json").read_text())
 WITH_REPLICAS = (
     (V030, V030_EXPECTED),
     (V040, V040_EXPECTED),
@@ -59,6 +61,7 @@ WITH_REPLICAS = (
     (V070, V070_EXPECTED),
     (V080, V080_EXPECTED),
     (V090, V090_EXPECTED),
+    (V0100, V0100_EXPECTED),
 )
 RELEASE_OF = {
     f"{folder.name}/{name}": release
