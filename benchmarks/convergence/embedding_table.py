@@ -1,4 +1,4 @@
-"""Train a model with an embedding table by AdamW: densely, with top-k, and with plain top-k.
+"""Train a model with an embedding table by AdamW, densely and with variants of top-k.
 
     python -m benchmarks.convergence.embedding_table
 
@@ -9,6 +9,7 @@ simulated node draws 32 samples in a step. Seed 1 chose the rule, and seeds 11 a
 from __future__ import annotations
 
 import argparse
+import json
 from functools import partial
 from itertools import product
 
@@ -21,7 +22,12 @@ from hpctrain.exchange import Topk
 from hpctrain.transport.threads import run_threads
 
 LOG = ROOT / "benchmarks/results/embedding_table.jsonl"
-RULES = {"dense": None, "topk": "auto", "plain": "plain"}
+METHODS = {
+    "dense": None,
+    "topk": {},
+    "one-percent": {"density": 0.01},  # the default of two nodes
+    "plain": {"rule": "plain"},
+}
 STEPS = 200
 CATEGORIES = 4
 WIDTH = 32
@@ -45,33 +51,38 @@ def train_rank(comm, exchange, rows, seed):
     optimizer = torch.optim.AdamW(model.parameters(), 3e-3, fused=True)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, STEPS)
     with hpctrain.attach(model, optimizer, exchange, comm):
+        sent_before = comm.ledger.bytes_sent_inter
         for _ in range(STEPS):
             draw_loss(32).backward()
             optimizer.step()
             optimizer.zero_grad()
             schedule.step()
-    return draw_loss(5000).item()
+    return draw_loss(5000).item(), comm.ledger.bytes_sent_inter - sent_before
 
 
-def train(method, nodes, seed, rows=3000, density=0.01):
-    """Return the final loss on new samples."""
-    exchange = RULES[method] and Topk(rule=RULES[method], density=density)
+def train(method, nodes, seed, settings, rows=3000):
+    """Return the final loss on new samples, and the traffic. `settings` are arguments of `Topk`."""
+    exchange = None if method == "dense" else Topk(**METHODS[method] | settings)
     program = partial(train_rank, exchange=exchange, rows=rows, seed=seed)
-    return run_threads(nodes, program, node_of=range(nodes), only_waits=True)[0]
+    results = run_threads(nodes, program, node_of=range(nodes), only_waits=True)
+    losses, sent = zip(*results, strict=True)
+    return {"loss": losses[0], "mb_between_nodes": sum(sent) / 1e6}
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--method", nargs="+", choices=RULES, default=list(RULES))
-    parser.add_argument("--nodes", nargs="+", type=int, default=[2, 4, 8])
+    parser.add_argument("--method", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--nodes", nargs="+", type=int, default=[4, 8, 16])
     parser.add_argument("--seed", nargs="+", type=int, default=[11, 12])
-    parser.add_argument("--density", type=float, default=0.01)
+    parser.add_argument(
+        "--settings", type=json.loads, default={}, help="arguments of Topk, as JSON"
+    )
     args = parser.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     for nodes, seed, method in product(args.nodes, args.seed, args.method):
-        case = {"method": method, "nodes": nodes, "seed": seed, "density": args.density}
-        store_result(LOG, case | {"loss": train(**case)})
+        case = {"method": method, "nodes": nodes, "seed": seed, "settings": args.settings}
+        store_result(LOG, case | train(**case))
 
 
 if __name__ == "__main__":

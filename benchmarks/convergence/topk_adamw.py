@@ -1,6 +1,6 @@
 """Compare the ways to combine top-k with AdamW, beside dense training and PowerSGD.
 
-    python -m benchmarks.convergence.topk_adamw run gpt mlp unet --method dense script powersgd
+    python -m benchmarks.convergence.topk_adamw run gpt mlp unet --method dense topk powersgd
     python -m benchmarks.convergence.topk_adamw run gpt --method readme --nodes 24
     python -m benchmarks.convergence.topk_adamw table
 
@@ -76,10 +76,11 @@ TASKS = {
     "gpt-dense": (ROOT / "configs/gpt-dense.toml").read_text(),
 }
 # The default of `dense_below` would leave much of these small models uncompressed.
-_TOPK = ['exchange={kind="topk", density=0.01, dense_below=4096}', "topology.groups=auto"]
+_TOPK = ['exchange={kind="topk", dense_below=4096}', "topology.groups=auto"]
 METHODS = {
     "dense": [],
-    "script": [*_TOPK, "exchange.gives=gradient"],
+    "topk": _TOPK,
+    "one-percent": [*_TOPK, "exchange.density=0.01"],  # the default of two nodes
     "plain": [*_TOPK, "exchange.gives=gradient", "exchange.rule=plain"],
     "update": [*_TOPK, "exchange.gives=update"],
     "readme": [*_TOPK, "batch.kind=diversity", "batch.batch_max=2048"],
@@ -127,7 +128,7 @@ def main() -> None:
     commands.add_parser("table")
     run = commands.add_parser("run")
     run.add_argument("task", nargs="+", choices=TASKS)
-    run.add_argument("--method", nargs="+", choices=METHODS, default=["script"])
+    run.add_argument("--method", nargs="+", choices=METHODS, default=["topk"])
     run.add_argument("--nodes", type=int, default=whole_runs.NODES)
     run.add_argument("--seed", nargs="+", type=int, default=[11, 12])
     run.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE")

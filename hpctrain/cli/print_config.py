@@ -51,9 +51,10 @@ def config(
         # The default name comes from the file name, so a saved copy should get its own.
         named = ("name",) in loaded.origins
         tree = loaded.run.model_dump(exclude_none=True, exclude=None if named else {"name"})
-        # This default follows the optimizer, which the user may change in the copy.
-        if "gives" not in loaded.run.exchange.model_fields_set:
-            tree["exchange"].pop("gives", None)
+        # These defaults follow the optimizer and the nodes, which may differ for the copy.
+        exchange = loaded.run.exchange
+        for key in getattr(exchange, "open_keys", {"gives"} - exchange.model_fields_set):
+            tree["exchange"].pop(key, None)
         print_escaped(dict_to_toml(with_printed_spelling(tree)), end="")
         return
     rows = list(loaded.iter_values_with_sources())

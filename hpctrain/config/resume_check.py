@@ -17,6 +17,7 @@ from hpctrain.config_base import Train
 from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer import AdamW
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
@@ -150,7 +151,9 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
         return True
     before = with_saved_class_labels(trained.run, run)
     requested = keep_micro_batch(requested, trained.run)
-    changed = diff_configs(before, with_saved_defaults(requested.run, run))
+    resumed = with_saved_defaults(requested.run, run)
+    exchange = NodeDefaults.from_saved_config(before.exchange).apply_to(resumed.exchange)
+    changed = diff_configs(before, resumed.model_copy(update={"exchange": exchange}))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
     if length_changed and not _has_trained_long_enough(status, requested.run.train):
         return False

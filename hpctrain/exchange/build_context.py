@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from hpctrain.exchange.bucket_sizing import BucketSizing
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, DenseReducer
@@ -56,6 +57,8 @@ class ExchangeContext:
     """True if only the exchange and the optimizer read the gradient, and the run ends at any inf or
     NaN. Top-k on a CPU can then bypass the flat gradient (`topk/gradient_route.py`).
     """
+    node_defaults: NodeDefaults | None = None
+    """The settings that top-k chooses for the run; by default the exchange keeps its own."""
 
     def connect(self, subgroup: Communicator | None = None) -> TensorCollectives:
         """Return collectives on tensors of the model's device or the CPU. Collective over `comm`.

@@ -384,7 +384,16 @@ class TopkSettings(Scoped):
     """Settings of top-k gradient sparsification, shared by [exchange] kind "topk" and "auto"."""
 
     density: float = Field(default=0.01, gt=0.0, le=1.0)
-    """Fraction of each bucket's elements that each node sends per step."""
+    """Fraction of each bucket's elements that each node sends per step. If it is not set, kind =
+    "topk" with Adam or AdamW on more than two nodes chooses 1 % for each node, up to 5 %, and also
+    chooses `dense_steps`, `index` and `values`.
+    """
+    dense_steps: int | None = Field(default=None, ge=0)
+    """Number of steps at the start that send all elements: in 4 bits with error feedback, or in
+    float32 with gives = "update" or feedback = false. By default there are none, unless top-k
+    chooses `density`. It then takes 30, or a third more than the learning rate's warm-up, but at
+    most a tenth of the run.
+    """
     warmup_steps: int = Field(default=0, ge=0)
     """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per
     stage. A stage that would send at least as many bytes as a dense all-reduce uses the dense
@@ -401,10 +410,15 @@ class TopkSettings(Scoped):
     "gather" for two nodes or without error feedback, and "owner" otherwise. With `topology.groups`,
     "gather" and "owner" run between the groups, and "auto" uses "gather" for two groups.
     """
-    index: Literal["uint32", "block16"] = "block16"
-    """Encoding of the indices: "block16" uses 2 bytes per index, and "uint32" uses 4 bytes."""
-    values: Literal["float32", "float16", "bfloat16", "sign"] = "float16"
-    """Encoding of the values; the rounding error stays in the residual."""
+    index: Literal["uint32", "block16", "elias_fano"] = "block16"
+    """Encoding of the indices: "block16" uses 2 bytes per index, and "uint32" uses 4 bytes.
+    "elias_fano" uses 6.25 bits at a density of 5 %, and 9.4 bits at 1 %.
+    """
+    values: Literal["float32", "float16", "bfloat16", "log4", "sign"] = "float16"
+    """Encoding of the values; the rounding error stays in the residual. "log4" uses 4 bits, and is
+    fastest on CPUs together with index = "elias_fano". "sign" trains badly under the rule for Adam,
+    which selects elements of very different sizes, so use "log4" there.
+    """
     gives: Literal["update", "gradient"] = "update"
     """The quantity that is sparsified. With "update", each node applies its optimizer (sgd or
     adamw) and gradient clipping before the top-k selection, and the result is subtracted from the
@@ -457,6 +471,16 @@ class TopkSettings(Scoped):
                 f"elements and lowers that to density, but density is {self.density:g}; set "
                 f"warmup_steps = 0, or a density below {WARMUP_STAGE_RATIO:g}"
             )
+        if self.warmup_steps and self.dense_steps:
+            raise ValueError(
+                f"warmup_steps = {self.warmup_steps} and dense_steps = {self.dense_steps} both say "
+                "what the first steps send; drop one of the two"
+            )
+        if self.algorithm == "exclusive" and self.values == "log4":
+            raise ValueError(
+                'values = "log4" suits only selected elements, and algorithm = "exclusive" also '
+                'sends others; use values = "float16", or another algorithm'
+            )
         if not self.feedback and self.values != "float32":
             raise ValueError(
                 f'values = "{self.values}" rounds the sent values, and with feedback = false the '
@@ -498,6 +522,16 @@ class TopkSettings(Scoped):
         if self.dense_backend == "horovod" and not on_cpu:
             return self.model_copy(update={"dense_backend": "auto"})
         return self
+
+    @property
+    def takes_node_defaults(self) -> bool:
+        """True if the other keys go with the values that `topk/node_defaults.py` chooses."""
+        return False
+
+    @property
+    def quantizes_dense_steps(self) -> bool:
+        """True if `dense_steps` send 4 bits, which needs a residual that holds gradients."""
+        return self.gives == "gradient" and self.feedback
 
     @property
     def sends_all(self) -> bool:
@@ -561,7 +595,7 @@ class TopkSettings(Scoped):
         """The number formats in which the indices and values of top-k elements are sent."""
         from hpctrain.compress.topk.sparse_codec import SparseEncoding
 
-        return SparseEncoding(self.index, self.values)
+        return SparseEncoding(self.index, self.values, self.density)
 
     def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback | None:
         """Create the object that switches gradient buckets between top-k and dense all-reduce.
@@ -607,6 +641,23 @@ class Topk(TopkSettings):
             "top-k does nothing here: it acts between nodes, and the ranks that exchange gradients "
             f"share one; set exchange.hierarchy = false{also} to use it between ranks"
         )
+
+    @property
+    def takes_node_defaults(self) -> bool:
+        """True if the other keys go with the values that `topk/node_defaults.py` chooses."""
+        has_adam_rule = self.gives == "gradient" and self.rule == "auto" and self.feedback
+        has_owners = self.algorithm in ("auto", "owner")
+        has_own_schedule = self.tune is not None or self.warmup_steps > 0
+        # A user's subclass may have defaults of its own.
+        return type(self) is Topk and has_adam_rule and has_owners and not has_own_schedule
+
+    @property
+    def open_keys(self) -> set[str]:
+        """The unset keys whose defaults follow the optimizer and the nodes.
+
+        A copy of the configuration must leave them out, because a value would count as the user's.
+        """
+        return {"gives", "density", "index", "values", "warmup_steps"} - self.model_fields_set
 
     def with_default_gives(self, gives: Literal["update", "gradient"]) -> Topk:
         """Return these settings with the given `gives`, unless the user has set that key. Local.

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from hpctrain.transport.communicator import Communicator, TrafficCounter
+from hpctrain.transport.network_hierarchy import RankGroupResolver
 
 N_PHASE_COMMS = 4
 """Number of communicators between senders: one for each of up to three phases of a sparse
@@ -57,6 +60,18 @@ class Senders:
         rank_in_sender = self.intra_comm.rank
         self.shard_id = rank_in_sender if rank_in_sender < self.n_shards else None
         self.phase_comms = [self.inter_comm.duplicate() for _ in range(N_PHASE_COMMS)]
+
+    def count_in_largest_replica(self, scopes: RankGroupResolver | None, scope: str) -> int:
+        """Return the most senders that any replica has, which is equal on all of the job's ranks.
+
+        `scope` is the value of `exchange.scope`. Local.
+        """
+        if scopes is None or scope == "world":
+            return self.count
+        replica_of = scopes(scope)
+        sender_of = scopes("node") if self.by_node else range(len(replica_of))
+        senders = set(zip(replica_of, sender_of, strict=True))
+        return max(Counter(replica for replica, _ in senders).values())
 
     def report_bytes_sent(self, ledger: TrafficCounter, seconds: float) -> None:
         """Add the bytes sent since the last call to the communication statistics `ledger`. Local.

@@ -237,9 +237,10 @@ def _write_config_as_toml(config: Mapping[str, Any], options: Mapping[str, Any])
             'submit({...}): the run needs a folder of its own, so give it a name="..."'
         )
     tree = run.model_dump(exclude_none=True)
-    if isinstance(run.exchange, Topk) and "gives" not in run.exchange.model_fields_set:
-        # Leave the key unset, so that a resumed run keeps the default with which it began.
-        del tree["exchange"]["gives"]
+    if isinstance(run.exchange, Topk):
+        # The job chooses these, and a resumed run keeps the defaults with which it began.
+        for key in run.exchange.open_keys:
+            del tree["exchange"][key]
     text = dict_to_toml(tree)
     if '"__main__:' in text:
         raise UsageError(

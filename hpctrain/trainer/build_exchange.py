@@ -10,6 +10,7 @@ from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.exchange.base import Exchange, adopt_exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -31,6 +32,7 @@ def build_exchange_and_optimizer(
     scopes: RankGroupResolver,
     sizing: BucketSizing,
     connections: ExitStack,
+    node_defaults: NodeDefaults,
 ) -> tuple[ReplicaLayout, Exchange, Optimizer | NoOpOptimizer]:
     """Build the optimizer and the object that reduces gradients across ranks.
 
@@ -73,6 +75,7 @@ def build_exchange_and_optimizer(
         pool=pool,
         scopes=scopes,
         has_private_gradient=has_private_gradient(run),
+        node_defaults=node_defaults,
     )
 
     with warn_if_slow("connecting the ranks to exchange gradients"):

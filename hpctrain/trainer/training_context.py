@@ -37,6 +37,7 @@ from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.loss_probe import probe_loss
@@ -104,12 +105,21 @@ class TrainingContext:
         self.watchdog = watchdog
         self.run_manager = run_manager
         self.device = flat.params_P.device
-        self._choose_buckets_and_groups(RankGroupResolver(comm, config.topology.groups))
+        checkpoint = run_manager.resume_checkpoint
+        stored = load_checkpoint_scalars(checkpoint.path) if checkpoint else None
+        node_defaults = self._prepare_node_defaults(stored)
+        self._choose_buckets_and_groups(RankGroupResolver(comm, config.topology.groups), stored)
         scopes = self._scopes["exchange"]
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config, comm, flat, scopes, self._bucket_sizing, self.exchange_connections
+                config,
+                comm,
+                flat,
+                scopes,
+                self._bucket_sizing,
+                self.exchange_connections,
+                node_defaults,
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
@@ -154,8 +164,9 @@ class TrainingContext:
         )
         """True if batch normalization forbids validation batches of a single sample."""
         data_config = config.data.model_copy(update=data.found)
-        self.resolved_config = config.model_copy(update={"data": data_config})
-        """The configuration, completed with the values that were inferred from the data."""
+        completed = {"data": data_config, "exchange": node_defaults.apply_to(config.exchange)}
+        self.resolved_config = config.model_copy(update=completed)
+        """The configuration, completed with the values that follow from the data and the nodes."""
         self.config_toml = config_to_toml(self.resolved_config)
         """The resolved configuration as TOML, which every checkpoint stores."""
         self.data_fingerprint = self._fingerprint_data() if run_manager.claimed_run else ""
@@ -305,13 +316,27 @@ class TrainingContext:
             "random": self.rng,
         }
 
-    def _choose_buckets_and_groups(self, scopes: RankGroupResolver) -> None:
+    def _prepare_node_defaults(self, stored: dict[str, State] | None) -> NodeDefaults:
+        """Return top-k's choice of a resumed run, or tell it the length of a new one."""
+        defaults = NodeDefaults()
+        if stored is not None:
+            defaults.load_counters(stored.get("exchange", State()).counters)
+            return defaults
+        batch = self.config.batch.batch_global
+        per_epoch = len(self.data.train)
+        samples = TrainingClock.from_config(self.config.train, per_epoch, batch).total_samples
+        warmup = self.config.lr.warmup_samples or self.config.lr.warmup_epochs * per_epoch
+        defaults.fit_to_run(samples / batch, warmup / batch)
+        return defaults
+
+    def _choose_buckets_and_groups(
+        self, scopes: RankGroupResolver, stored: dict[str, State] | None
+    ) -> None:
         """Size the buckets and form the groups for these ranks, or as the resumed run did."""
         replica_of_rank = scopes(self.config.exchange.scope)
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
         self._scopes = {"exchange": scopes, "sync": scopes}
-        if checkpoint := self.run_manager.resume_checkpoint:
-            stored = load_checkpoint_scalars(checkpoint.path)
+        if stored is not None:
             self._bucket_sizing = self._bucket_sizing.resumed_from(stored.get("exchange", State()))
             for name in self._scopes.keys() & stored.keys():
                 self._scopes[name] = scopes.resumed_from(stored[name].counters)

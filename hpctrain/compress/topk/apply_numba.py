@@ -10,16 +10,15 @@ import numpy as np
 from numba import float32, float64, int64, types, uint64, void
 
 from hpctrain.compress.kernel_cache import inlined, kernel
-from hpctrain.compress.topk.select_numba import FLOATS, prefetch
+from hpctrain.compress.topk.select_numba import FLOATS, INTEGERS, prefetch
 
-_INTEGERS = int64[::1]
 _UPDATE_TILE = 512
 """The number of elements that are made dense at a time, in the first-level cache."""
 _ENTRIES_AHEAD = 32
 _MIN_NORMAL = np.finfo(np.float32).tiny
 
 
-@kernel(void(FLOATS, _INTEGERS, FLOATS, float32, int64, int64))
+@kernel(void(FLOATS, INTEGERS, FLOATS, float32, int64, int64))
 def add_in_range(vector_N, indices_K, values_K, sign, start, stop):  # type: ignore[no-untyped-def]
     """Add `sign` times those entries to the vector whose indices lie in [start, stop)."""
     for entry in range(len(indices_K)):
@@ -59,7 +58,7 @@ def _merge_pair(keys, merged, first, middle, last):  # type: ignore[no-untyped-d
         merged[rest] = keys[rest]
 
 
-@kernel(types.Tuple((_INTEGERS, FLOATS))(_INTEGERS, FLOATS, _INTEGERS, int64, int64))
+@kernel(types.Tuple((INTEGERS, FLOATS))(INTEGERS, FLOATS, INTEGERS, int64, int64))
 def merge_runs(indices_K, values_K, edges, start, stop):  # type: ignore[no-untyped-def]
     """Return the indices and values of the non-zero sums of the entries in [start, stop).
 
@@ -103,7 +102,7 @@ def merge_runs(indices_K, values_K, edges, start, stop):  # type: ignore[no-unty
     return merged_indices[:count], merged_values[:count]
 
 
-@kernel(void(_INTEGERS, FLOATS, _INTEGERS, float64[::1], float64[::1]))
+@kernel(void(INTEGERS, FLOATS, INTEGERS, float64[::1], float64[::1]))
 def add_squares(indices_K, values_K, counts_R, rows_R, columns_C):  # type: ignore[no-untyped-def]
     """Count a matrix's ascending entries by row, and add their squares by row and by column."""
     width = len(columns_C)
@@ -124,7 +123,7 @@ def add_squares(indices_K, values_K, counts_R, rows_R, columns_C):  # type: igno
 
 
 _STATE = types.UniTuple(FLOATS, 3)
-_GRADIENT = types.Tuple((FLOATS, _INTEGERS, FLOATS, FLOATS))
+_GRADIENT = types.Tuple((FLOATS, INTEGERS, FLOATS, FLOATS))
 
 
 @kernel(void(_STATE, _GRADIENT, FLOATS, int64, int64))

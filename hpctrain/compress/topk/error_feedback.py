@@ -85,7 +85,6 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
     """
 
     _borrowed: BorrowedGradient | None = None
-    _overwrites_residual = False
 
     def __init__(
         self,
@@ -141,7 +140,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
             overwrites_residual: True if no part of that step will be discarded.
         """
         self._borrowed = borrowed
-        self._overwrites_residual = overwrites_residual
+        self.overwrites_residual = overwrites_residual
 
     def begin_step(self, lr: float, clip: float = 1.0, *, track_norm: bool = True) -> None:
         self._lr = lr
@@ -149,7 +148,7 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         self._track_norm = track_norm
         self._accumulated = False
         self._finite = True
-        if self._buffers and self._overwrites_residual:
+        if self._buffers and self.overwrites_residual:
             self.acc_N = self.residual_N
         elif self._buffers:  # the last accumulator may have become the residual
             self.acc_N = self._unused_residual_buffer()
@@ -194,6 +193,10 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
             return selector.select_topk(self.acc_N[start:stop], k, weights=weights)
         assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
         return selector.select_topk(self.acc_N, k, terms=self._list_terms(), weights=self.weights)
+
+    def device_accumulator(self) -> Tensor:
+        self.compute_accumulator()
+        return torch.from_numpy(self.acc_N)
 
     def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         return np.asarray(self.acc_N[indices_K])

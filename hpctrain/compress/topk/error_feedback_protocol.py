@@ -32,6 +32,8 @@ class AnyErrorFeedback(Protocol):
     """The weights of this step's selections; None ranks by magnitude."""
     decay: float = 1.0
     """The factor by which this step multiplies the shard's residuals; must be 1 with momentum."""
+    overwrites_residual: bool = False
+    """True if this step computes in the residuals themselves, as no part of it can be discarded."""
 
     @property
     def residual_norm_sq(self) -> float:
@@ -68,6 +70,9 @@ class AnyErrorFeedback(Protocol):
         Only the range [start, stop) is searched, and the returned indices count from `start`. A
         partial range requires `compute_accumulator` first.
         """
+
+    def device_accumulator(self) -> Tensor:
+        """Return the (N,) accumulator on its device; what the caller leaves in it is kept."""
 
     def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
         """Return the values of the error-corrected gradient (the accumulator) at given indices."""

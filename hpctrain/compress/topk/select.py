@@ -111,7 +111,7 @@ class TopkSelector:
         else:
             magnitudes = np.abs(terms.compute(region))
         if weights and len(magnitudes):
-            magnitudes *= weights.take(np.arange(*region.indices(n)))
+            magnitudes *= weights.take(np.arange(*region.indices(n)), self.kernel)
 
         # The number of top-k elements in the sample has about a Poisson distribution. A margin of
         # three standard deviations makes it rare that the threshold is too high.

@@ -32,6 +32,7 @@ _TILE = 128
 """Elements that are accumulated before they are searched."""
 FLOATS = float32[::1]
 INDICES = uint32[::1]
+INTEGERS = int64[::1]
 # Typed as Any, because numba's annotations count the typing context among the arguments.
 _intrinsic: Any = intrinsic
 
@@ -63,7 +64,7 @@ def prefetch(_context, x_N, index):  # type: ignore[no-untyped-def]
 
 
 @_intrinsic
-def _trailing_zeros(_context, mask):  # type: ignore[no-untyped-def]
+def trailing_zeros(_context, mask):  # type: ignore[no-untyped-def]
     """Return the position of the lowest set bit of a uint64, or 64 if there is none."""
     return int64(uint64), lambda _, builder, __, args: builder.cttz(args[0], ir.IntType(1)(0))
 
@@ -113,11 +114,11 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
         mask = _mask_above(x_N, first, limit)
         # Write three indices, but advance only on a hit: cheaper than a mispredicted branch.
         for _ in range(3):
-            indices[end] = first + _trailing_zeros(mask)
+            indices[end] = first + trailing_zeros(mask)
             end += uint64(mask != 0)
             mask &= mask - uint64(1)  # clears the lowest set bit
         while mask:
-            indices[end] = first + _trailing_zeros(mask)
+            indices[end] = first + trailing_zeros(mask)
             end += uint64(1)
             mask &= mask - uint64(1)  # clears the lowest set bit
     for i in range(tail, stop):

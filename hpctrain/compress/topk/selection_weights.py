@@ -8,7 +8,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.state import StridedRange
+from hpctrain.transport.pinned_memory import pinned_copy
 
 
 @dataclass(frozen=True)
@@ -33,18 +35,38 @@ class SelectionWeights:
         end = self.span.stop if stop is None else offset + stop
         return replace(self, span=StridedRange.contiguous(offset + start, end))
 
-    def take(self, positions_K: np.ndarray) -> np.ndarray:
+    def take(self, positions_K: np.ndarray, kernel: ChosenKernel = "numpy") -> np.ndarray:
         """Return the (K,) weights of some of the vector's elements, on the CPU."""
-        blocks_K, offsets_K = np.divmod(positions_K, self.span.block)
-        indices_K = self.span.start + blocks_K * self.span.stride + offsets_K
-        starts_M = self.matrices_4M[0]
-        matrices_K = np.searchsorted(starts_M, indices_K, side="right") - 1
+        span = self.span
+        positions_K = positions_K.astype(np.int64, copy=False)
+        if span.stride != span.block:  # skip the gaps before each element
+            positions_K = positions_K + positions_K // span.block * (span.stride - span.block)
+        factors_F = self.factors_F.numpy()
+        weights_K: np.ndarray
+        if kernel == "numba":
+            from hpctrain.compress.topk.entries_numba import take_weights
+
+            weights_K = take_weights(factors_F, self.matrices_4M, positions_K, span.start)
+            return weights_K
+        indices_K = positions_K + span.start
+        matrices_K = np.searchsorted(self.matrices_4M[0], indices_K, side="right") - 1
         starts_K, firsts_K, heights_K, widths_K = self.matrices_4M.take(matrices_K, axis=1)
         rows_K, columns_K = np.divmod(indices_K - starts_K, widths_K)
-        factors_F = self.factors_F.numpy()
-        weights_K: np.ndarray = factors_F[firsts_K + rows_K]
+        weights_K = factors_F[firsts_K + rows_K]
         weights_K *= factors_F[firsts_K + heights_K + columns_K]
         return weights_K
+
+    def take_on_device(self, positions: Tensor) -> Tensor:
+        """Return the weights at int64 distances from the span's start. It waits for no GPU."""
+        device = self.factors_F.device
+        pinned_4M = pinned_copy(torch.from_numpy(self.matrices_4M), device)
+        matrices_4M = pinned_4M.to(device, non_blocking=True)
+        indices = positions + self.span.start
+        matrices = torch.searchsorted(matrices_4M[0], indices, right=True).sub_(1)
+        starts, firsts, heights, widths = matrices_4M[:, matrices]
+        indices -= starts
+        row_factors = self.factors_F[firsts + indices // widths]
+        return row_factors.mul_(self.factors_F[firsts + heights + indices % widths])
 
     def to_tensor(self) -> Tensor:
         """Return the (N,) weights of all elements, as a new tensor on the factors' device."""

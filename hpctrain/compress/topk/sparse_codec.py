@@ -6,6 +6,7 @@ elements of a vector of length `n`. The encodings are:
     index "uint32"    4 bytes per element
     index "block16"   2 bytes per element, its offset in a block of 65,536, plus 4 bytes per block
                       for its number of elements; indices must ascend
+    index "elias_fano" 6.25 bits per element at a density of 5%, and 9.4 at 1%; indices must ascend
     index "none"      0 bytes; the receiver knows the indices
     value "float32"   4 bytes
     value "float16"   2 bytes; scaled by a power of two so that the largest value fills the range,
@@ -13,24 +14,27 @@ elements of a vector of length `n`. The encodings are:
     value "bfloat16"  2 bytes, 8 significant bits
     value "sign"      1 bit; the mean magnitude is sent once per slot (Khirirat et al. 2020,
                       arXiv 2003.06377: sparsification with quantization, at its optimal scale)
+    value "log4"      4 bits: a sign, and one of eight magnitudes in geometric steps
     value "none"      0 bytes; indices only
 
 `encode` returns the values as the receiver will decode them, so that the sender can keep the
-rounding error in its residual.
+rounding error in its residual. `compact_formats.py` describes "elias_fano" and "log4".
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import functools
+from dataclasses import dataclass, field
 from typing import Literal
 
 import numpy as np
 import torch
 
+from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.select import SparseEntries
 
-IndexFormat = Literal["uint32", "block16", "none"]
-ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "none"]
+IndexFormat = Literal["uint32", "block16", "elias_fano", "none"]
+ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "log4", "none"]
 
 HEADER_BYTES = 32
 # The positions of the header's 32-bit words. The last two are floats.
@@ -46,7 +50,7 @@ _RESIDUAL_SQ = 7
 _FLOAT32_MAX = float(np.finfo(np.float32).max)
 _UINT32_MASK = 0xFFFFFFFF
 BLOCK_BITS = 16
-_VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}
+_VALUE_BITS = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "log4": 4, "none": 0}
 _INDEX_BYTES = {"uint32": 4, "block16": 2, "none": 0}
 
 
@@ -60,6 +64,13 @@ class SparseEncoding:
 
     index: IndexFormat = "block16"
     value: ValueFormat = "float16"
+    density: float = field(default=0.05, compare=False)
+    """The density for which `index_bytes` is estimated. It does not change any message."""
+
+    @property
+    def is_compact(self) -> bool:
+        """True if the indices or the values have a format of `compact_formats.py`."""
+        return self.index == "elias_fano" or self.value == "log4"
 
     def message_nbytes(self, n: int, capacity: int) -> int:
         """Return the bytes of a sparse message with up to `capacity` of a vector's `n` elements.
@@ -70,8 +81,11 @@ class SparseEncoding:
         return HEADER_BYTES + sum(map(_pad_to_8_bytes, section_bytes))
 
     @property
-    def index_bytes(self) -> int:
+    def index_bytes(self) -> float:
         """Number of bytes that the index of one element takes in a sparse gradient message."""
+        if self.index == "elias_fano":
+            count = 1 << 16  # so many that the padding does not matter
+            return sum(self._index_section_bytes(round(count / self.density), count)) / count
         return _INDEX_BYTES[self.index]
 
     @property
@@ -84,7 +98,7 @@ class SparseEncoding:
         return self.index_bytes + self.value_bits / 8
 
     def message_sections(self, n: int, capacity: int) -> list[slice]:
-        """Return the byte ranges of a message's block counts, indices and values."""
+        """Return the byte ranges of a message's block counts or bitmap, indices and values."""
         sections = []
         start = HEADER_BYTES
         for nbytes in self._message_section_bytes(n, capacity):
@@ -93,17 +107,32 @@ class SparseEncoding:
         return sections
 
     def _message_section_bytes(self, n: int, capacity: int) -> tuple[int, int, int]:
-        """Return the byte sizes of the three sections of a sparse message that follow its header.
-
-        They hold the number of elements in each block of 65,536, the indices, and the values.
-        """
-        count_bytes = 0
-        if self.index == "block16":
-            n_blocks = _ceil_div(n, 1 << BLOCK_BITS)
-            count_bytes = 4 * n_blocks
-        index_bytes = capacity * self.index_bytes
+        """Return the byte sizes of the three sections of a message that follow its header."""
         value_bytes = _ceil_div(capacity * self.value_bits, 8)
-        return count_bytes, index_bytes, value_bytes
+        return *self._index_section_bytes(n, capacity), value_bytes
+
+    def _index_section_bytes(self, n: int, capacity: int) -> tuple[int, int]:
+        """Return the bytes that hold the high bits of the indices, and those for their low bits."""
+        if self.index == "elias_fano":
+            return _elias_fano_bytes(n, capacity, count_index_planes(n, capacity))
+        n_blocks = _ceil_div(n, 1 << BLOCK_BITS) if self.index == "block16" else 0
+        return 4 * n_blocks, capacity * _INDEX_BYTES[self.index]
+
+
+@functools.lru_cache(maxsize=1024)
+def count_index_planes(n: int, capacity: int) -> int:
+    """Return the number of 4-bit planes with which "elias_fano" gives the shortest message."""
+
+    def padded_bytes(planes: int) -> int:
+        return sum(map(_pad_to_8_bytes, _elias_fano_bytes(n, capacity, planes)))
+
+    return min(range(8), key=padded_bytes)
+
+
+def _elias_fano_bytes(n: int, capacity: int, planes: int) -> tuple[int, int]:
+    """Return the bytes of the bitmap, in whole 64-bit words, and those of the planes."""
+    bitmap_bits = capacity + (n >> (4 * planes))
+    return 8 * _ceil_div(bitmap_bits, 64), planes * _ceil_div(capacity, 2)
 
 
 @dataclass(frozen=True)
@@ -121,6 +150,8 @@ class SparseMessageHeader:
 class SparseMessageBuffer:
     """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
+    `split_into_slots` creates it, or a subclass for the compact formats.
+
     Args:
         memory: uint8, at least `coding.message_nbytes(n, capacity)` long, aligned to 8 bytes.
         n: Length of the dense vector.
@@ -129,18 +160,20 @@ class SparseMessageBuffer:
     """
 
     def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: SparseEncoding) -> None:
+        if coding.is_compact and type(self) is SparseMessageBuffer:
+            raise ValueError(f"{coding} needs a buffer that comes from split_into_slots")
         self.n = n
         self.capacity = capacity
         self.coding = coding
 
         counts, indices, values = coding.message_sections(n, capacity)
+        self._message = memory[: coding.message_nbytes(n, capacity)]
         self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
         self._header_floats = memory[:HEADER_BYTES].view(np.float32)
-        body = memory[HEADER_BYTES : coding.message_nbytes(n, capacity)]
-        self._body = body.view(np.uint32)
+        self._body = self._message[HEADER_BYTES:].view(np.uint32)
         self._counts = memory[counts].view(np.uint32)
         self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(BLOCK_BITS)
-        index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
+        index_dtype = {"uint32": np.uint32, "block16": np.uint16}.get(coding.index, np.uint8)
         self._indices = memory[indices].view(index_dtype)
         self._values = memory[values]
 
@@ -164,19 +197,11 @@ class SparseMessageBuffer:
                 f"{self.capacity}; select fewer, or give the slot a larger capacity"
             )
 
-        self._encode_indices(entries.indices_K)
-        if header.finite and self.coding.value != "none":
-            scale, sent_K = self._encode_values(entries.values_K)
-        else:  # no receiver will use the values
-            scale = 1.0
-            sent_K = entries.values_K
-
+        sent_K = self._encode_body(entries, finite=header.finite)
         self._header_ints[_STEP] = step & _UINT32_MASK
         self._header_ints[_BUCKET] = bucket
         self._header_ints[COUNT_WORD] = count
-        self._header_ints[FINITE_WORD] = header.finite
         self._header_ints[_PROPOSED_K] = header.proposed_k
-        self._header_floats[SCALE_WORD] = scale
         self._header_floats[_RESIDUAL_SQ] = min(header.residual_sq, _FLOAT32_MAX)
         self._header_ints[_CHECKSUM] = self._compute_checksum()
         return sent_K
@@ -201,8 +226,20 @@ class SparseMessageBuffer:
             CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
         """
         header = self.decode_header(step, bucket)
+        return header, *self._decode_body()
+
+    def _encode_body(self, entries: SparseEntries, *, finite: bool) -> np.ndarray:
+        """Write the entries, their scale and the flag `finite`, and return the rounded values."""
+        self._header_ints[FINITE_WORD] = finite
+        self._header_floats[SCALE_WORD] = 1.0
+        self._encode_indices(entries.indices_K)
+        if not finite or self.coding.value == "none":  # no receiver will use the values
+            return entries.values_K
+        return self._encode_values(entries.values_K)
+
+    def _decode_body(self) -> tuple[np.ndarray, np.ndarray]:
         count = int(self._header_ints[COUNT_WORD])
-        return header, self._decode_indices(count), self._decode_values(count)
+        return self._decode_indices(count), self._decode_values(count)
 
     def _encode_indices(self, indices_K: np.ndarray) -> None:
         count = len(indices_K)
@@ -222,10 +259,10 @@ class SparseMessageBuffer:
             indices_K = indices_K + self._block_starts.repeat(self._counts)
         return indices_K.astype(np.int64)
 
-    def _encode_values(self, values_K: np.ndarray) -> tuple[float, np.ndarray]:
+    def _encode_values(self, values_K: np.ndarray) -> np.ndarray:
         """Write a sparse message's values in their wire format, such as float16 or signs.
 
-        Returns the scale factor, and the rounded values as the receiver will decode them.
+        Returns the rounded values as the receiver will decode them.
         """
         count = len(values_K)
         coding = self.coding.value
@@ -252,8 +289,8 @@ class SparseMessageBuffer:
             self._values[: 2 * count].view(np.int16)[:] = half.view(torch.int16).numpy()
         self._header_floats[SCALE_WORD] = scale  # `_decode_values` reads it there
         if coding == "float32":  # nothing was rounded
-            return scale, values_K
-        return scale, self._decode_values(count)
+            return values_K
+        return self._decode_values(count)
 
     def _decode_values(self, count: int) -> np.ndarray:
         coding = self.coding.value
@@ -285,11 +322,23 @@ class SparseMessageBuffer:
 
 
 def split_into_slots(
-    memory: np.ndarray, size: int, n: int, capacity: int, coding: SparseEncoding
+    memory: np.ndarray,
+    size: int,
+    n: int,
+    capacity: int,
+    coding: SparseEncoding,
+    kernel: ChosenKernel = "numpy",
 ) -> list[SparseMessageBuffer]:
     """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank."""
     nbytes = coding.message_nbytes(n, capacity)
-    return [SparseMessageBuffer(memory[i * nbytes :], n, capacity, coding) for i in range(size)]
+    slots = [memory[i * nbytes :] for i in range(size)]
+    if not coding.is_compact:
+        return [SparseMessageBuffer(slot, n, capacity, coding) for slot in slots]
+    # That module builds on this one.
+    from hpctrain.compress.topk.sparse_codec_compact import CompactMessageBuffer, make_ragged_codec
+
+    codec = make_ragged_codec(n, capacity, coding, kernel)
+    return [CompactMessageBuffer(slot, codec) for slot in slots]
 
 
 def seal_messages(

@@ -16,8 +16,8 @@ import math
 
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
 
+from hpctrain.compress.topk import compact_formats
 from hpctrain.compress.topk.select_gpu import SparseRows
 from hpctrain.compress.topk.sparse_codec import (
     BLOCK_BITS,
@@ -60,7 +60,11 @@ class BatchedSparseCodec:
         _header_word(messages_MB, FINITE_WORD).copy_(largest_M1 < math.inf)
         if self.coding.index != "none":
             self._encode_indices(rows, messages_MB)
-        if self.coding.value != "none":
+        if self.coding.value == "log4":
+            section = messages_MB[:, self._values]
+            ranges_M1 = compact_formats.encode_values(values_MC, rows.valid_MC, section)
+            _header_word(messages_MB, SCALE_WORD).copy_(ranges_M1)
+        elif self.coding.value != "none":
             self._encode_values(values_MC, counts_M1, largest_M1, messages_MB)
         return messages_MB, self._decode_values(messages_MB, rows.valid_MC)
 
@@ -78,6 +82,10 @@ class BatchedSparseCodec:
         return SparseRows(indices_MC, self._decode_values(messages_MB, valid_MC), valid_MC)
 
     def _encode_indices(self, rows: SparseRows, messages_MB: Tensor) -> None:
+        if self.coding.index == "elias_fano":
+            sections = messages_MB[:, self._counts], messages_MB[:, self._indices]
+            compact_formats.encode_indices(rows.indices_MC, rows.valid_MC, *sections)
+            return
         # The conversion to a narrower integer keeps the low bits.
         messages_MB[:, self._indices].view(_INDEX_DTYPES[self.coding.index]).copy_(rows.indices_MC)
         if self.coding.index == "block16":
@@ -90,6 +98,9 @@ class BatchedSparseCodec:
             counts_MJ.copy_(firsts.diff())
 
     def _decode_indices(self, messages_MB: Tensor, columns_MC: Tensor) -> Tensor:
+        if self.coding.index == "elias_fano":
+            sections = messages_MB[:, self._counts], messages_MB[:, self._indices]
+            return compact_formats.decode_indices(*sections, columns_MC)
         # The indices are read as signed integers; the masks below make them unsigned again.
         signed_MC = messages_MB[:, self._indices].view(_INDEX_DTYPES[self.coding.index]).long()
         if self.coding.index == "uint32":
@@ -106,9 +117,7 @@ class BatchedSparseCodec:
         if self.coding.value == "sign":
             sums_M1 = values_MC.abs().sum(1, keepdim=True, dtype=torch.float64)
             scales_M1.copy_(sums_M1 / counts_M1.clamp(min=1))
-            # Pad the signs to whole bytes, and pack eight into each.
-            negative = pad(values_MC < 0.0, (0, -self.capacity % 8)).view(len(section), -1, 8)
-            section.copy_((negative * _bit_values(section)).sum(2))
+            section.copy_(compact_formats.pack_bits(values_MC < 0.0))
             return
         if self.coding.value == "float16":
             # The same power of two as in `SparseMessageBuffer._encode_values`, which explains it.
@@ -123,8 +132,11 @@ class BatchedSparseCodec:
         section = messages_MB[:, self._values]
         scales_M1 = _header_word(messages_MB, SCALE_WORD, torch.float32)
         if self.coding.value == "sign":
-            bits_MC = (section[:, :, None] & _bit_values(section)).flatten(1)[:, : self.capacity]
-            values_MC = scales_M1.where(bits_MC == 0, -scales_M1)
+            is_negative_MC = compact_formats.unpack_bits(section)[:, : self.capacity]
+            values_MC = torch.where(is_negative_MC, -scales_M1, scales_M1)
+        elif self.coding.value == "log4":
+            ranges_M1 = scales_M1.view(torch.int32)
+            values_MC = compact_formats.decode_values(section, ranges_M1, self.capacity)
         elif self.coding.value == "float16":
             values_MC = section.view(torch.float16) * scales_M1
         else:
@@ -135,8 +147,3 @@ class BatchedSparseCodec:
 def _header_word(messages_MB: Tensor, word: int, dtype: torch.dtype = torch.int32) -> Tensor:
     """Return an (M, 1) view of one 32-bit field of all headers."""
     return messages_MB.view(dtype).narrow(1, word, 1)
-
-
-def _bit_values(like: Tensor) -> Tensor:
-    """Return 1, 2, 4, ..., 128 as uint8 on the device of `like`."""
-    return 1 << torch.arange(8, dtype=torch.uint8, device=like.device)

@@ -1,8 +1,9 @@
 """Encodes and decodes many sparse messages at once on a CPU, from one list of entries.
 
-Slice leaders use it, since a rank has a message for every node of the job. The number of NumPy
-calls does not depend on the number of messages. The wire format and the rounding are those of
-`sparse_codec.py`, whose `seal_messages` and `validate_messages` write and check the headers.
+Owners and slice leaders use it, since a rank has a message for every node of the job. The number of
+NumPy calls does not depend on the number of messages. The wire format and the rounding are those of
+`sparse_codec.py`, whose `seal_messages` and `validate_messages` write and check the headers. The
+compact formats need a subclass, which `make_ragged_codec` in `sparse_codec_compact.py` chooses.
 
 Shapes: M messages, K entries of all messages, C entries of a message's capacity, B bytes.
 """
@@ -36,6 +37,13 @@ class RaggedEntries(NamedTuple):
     values_K: np.ndarray
     """Finite float32 values."""
 
+    @property
+    def edges(self) -> np.ndarray:
+        """The (M + 1,) int64 numbers of the entries before each vector, and of all entries."""
+        edges = np.zeros(len(self.counts_M) + 1, np.int64)
+        self.counts_M.cumsum(out=edges[1:])
+        return edges
+
 
 class RaggedSparseCodec:
     """Converts between `RaggedEntries` and (M, B) uint8 messages that have indices and values.
@@ -53,7 +61,6 @@ class RaggedSparseCodec:
         self.nbytes = coding.message_nbytes(n, capacity)
         self._block_counts, self._indices, self._values = coding.message_sections(n, capacity)
         self._index_dtype = np.uint32 if coding.index == "uint32" else np.uint16
-        self._columns_C = np.arange(capacity)
 
     def encode(self, entries: RaggedEntries) -> tuple[np.ndarray, np.ndarray]:
         """Return the messages, and the (K,) values as the receivers will decode them."""
@@ -63,7 +70,7 @@ class RaggedSparseCodec:
         words = messages_MB.view(np.uint32)
         words[:, COUNT_WORD] = counts_M
         words[:, FINITE_WORD] = True
-        is_used_MC = self._columns_C < counts_M[:, None]
+        is_used_MC = self._find_used(counts_M)
 
         # A cast to 16 bits keeps the offset within the block.
         indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
@@ -95,7 +102,7 @@ class RaggedSparseCodec:
         """Return the entries of validated messages, with int64 positions."""
         words = messages_MB.view(np.uint32)
         counts_M = words[:, COUNT_WORD].astype(np.int64)
-        is_used_MC = self._columns_C < counts_M[:, None]
+        is_used_MC = self._find_used(counts_M)
 
         indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
         positions_K = indices_MC[is_used_MC].astype(np.int64)
@@ -115,6 +122,10 @@ class RaggedSparseCodec:
             bits_K = torch.from_numpy(section.view(np.int16)[is_used_MC])
             values_K = bits_K.view(_HALF_DTYPES[self.coding.value]).float().numpy() * scales_K
         return RaggedEntries(counts_M, positions_K, values_K)
+
+    def _find_used(self, counts_M: np.ndarray) -> np.ndarray:
+        """Return an (M, C) mask that is False in the messages' padding."""
+        return np.arange(self.capacity) < counts_M[:, None]
 
     def _choose_scales(self, counts_M: np.ndarray, values_K: np.ndarray) -> np.ndarray:
         """Return each message's float32 scale, as `SparseMessageBuffer` chooses it."""

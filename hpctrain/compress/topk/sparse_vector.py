@@ -14,7 +14,7 @@ import numpy as np
 from hpctrain.compress.kernel_threads import concatenate_parts, map_over_ranges
 from hpctrain.compress.numba_fallback import ChosenKernel
 
-_ELEMENTS_PER_ENTRY = 16
+ELEMENTS_PER_ENTRY = 16
 """Visiting one entry takes about as long as this many elements of a dense pass."""
 
 
@@ -50,7 +50,7 @@ class SparseVector:
             add_in_range(vector_N, *entries, sign, 0, len(vector_N))
 
         if self.is_distinct:
-            map_over_ranges(add_entries, len(self.indices_K), _ELEMENTS_PER_ENTRY)
+            map_over_ranges(add_entries, len(self.indices_K), ELEMENTS_PER_ENTRY)
         else:  # each thread reads all indices, so that only one thread adds to an element
             add = partial(add_in_range, vector_N, self.indices_K, self.values_K, sign)
             map_over_ranges(add, len(vector_N), self._cost_per_element)
@@ -61,7 +61,7 @@ class SparseVector:
         def zero_entries(first: int, last: int) -> None:
             vector_N[self.indices_K[first:last]] = 0.0
 
-        map_over_ranges(zero_entries, len(self.indices_K), _ELEMENTS_PER_ENTRY)
+        map_over_ranges(zero_entries, len(self.indices_K), ELEMENTS_PER_ENTRY)
 
     def coalesce(self) -> SparseVector:
         """Return the same vector with ascending, distinct indices and without zeros."""
@@ -119,4 +119,4 @@ class SparseVector:
     @property
     def _cost_per_element(self) -> float:
         """The time of visiting all entries, relative to that of a dense pass."""
-        return _ELEMENTS_PER_ENTRY * len(self.indices_K) / max(self.n, 1)
+        return ELEMENTS_PER_ENTRY * len(self.indices_K) / max(self.n, 1)

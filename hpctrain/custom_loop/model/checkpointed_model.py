@@ -192,6 +192,11 @@ class CheckpointedModel:
             parts[f"sync.{name}"] = rules
         return parts
 
+    def fit_to_run(self, total_steps: float) -> None:
+        """Tell the exchange how many steps the script's loop has at most. Collective."""
+        if self._reducer:
+            self._reducer.fit_to_run(total_steps)
+
     def restore_buckets(self, name: str, stored: dict[str, State]) -> None:
         """Give the exchange the buckets that a checkpoint's counters describe. Collective."""
         if f"exchange.{name}" not in stored:

@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
@@ -31,6 +32,7 @@ from hpctrain.exchange.topk.momentum_warning import (
     describe_coupled_decay,
     describe_unreachable_momentum,
 )
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer.first_moment import FirstMoment, find_first_moments
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -130,6 +132,8 @@ class LoopExchange:
     ) -> None:
         self.comm = comm
         self._scopes = scopes
+        self._is_first_rank = (scopes or comm).rank == 0
+        """True on the job's rank 0."""
         self._checks_momentum = False
         """True on the job's rank 0, until it has warned that top-k cannot use Adam's momentum."""
         self._has_custom_groups = scopes is not None and scopes.groups != "node"
@@ -142,6 +146,11 @@ class LoopExchange:
         """The pool outlives a rebuilt exchange, so that NCCL connects only once."""
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
+        self._node_defaults = NodeDefaults()
+        self._prints_at_update = False
+        """True until rank 0 has printed the settings that top-k has chosen. That waits for the
+        first update, because a resume or the length of the loop may change them.
+        """
         self._residual_scale = self._read_loss_scale()
         """The loss scale in which the error-feedback residual is expressed."""
         self.clipping: CustomLoopResidualClipping | None = None
@@ -192,6 +201,13 @@ class LoopExchange:
             self._pool.close()
         else:
             self.exchange.remove_hooks()
+
+    def fit_to_run(self, total_steps: float) -> None:
+        """Shorten top-k's dense start if the script's loop is short. Collective."""
+        if self._node_defaults.chosen and not self._node_defaults.has_begun:
+            longest = np.array([total_steps], np.float64)
+            self._aux_comm.allreduce(longest, "max")
+            self._node_defaults.fit_to_run(float(longest[0]))
 
     def restore_buckets(self, saved: State) -> None:
         """Restore the checkpoint's buckets, groups and wire format. Collective.
@@ -270,6 +286,7 @@ class LoopExchange:
                 group=network_group,
                 pool=self._pool,
                 scopes=self._scopes,
+                node_defaults=self._node_defaults,
             )
             self._bucket_sizing = context.bucket_sizing
             self.exchange: Exchange = adopt_exchange(self._effective_config.build(context))
@@ -281,10 +298,10 @@ class LoopExchange:
                 self.exchange.adam_rule.table_finder = None
             if self.exchange.adam_rule and (finder := self.exchange.adam_rule.table_finder):
                 finder.finds_rare_inputs = self._finds_rare_inputs
-            rank_in_job = self._scopes.rank if self._scopes else self.comm.rank
-            self._checks_momentum = rank_in_job == 0
+            self._checks_momentum = self._is_first_rank
+            self._prints_at_update = self._is_first_rank and bool(self._node_defaults.chosen)
             decay = describe_coupled_decay(self.exchange, self._update_hooks.given)
-            if decay and prints and rank_in_job == 0:
+            if decay and prints and self._is_first_rank:
                 warn_user(f"warning: {decay}")
         self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
@@ -293,7 +310,8 @@ class LoopExchange:
             # Print the algorithm if the script's arguments do not reveal it: the device has changed
             # the backend, or custom groups are in use.
             has_other_backend = self._config.for_device(on_cpu=context.on_host) is not self._config
-            if has_other_backend or (self._has_custom_groups and self._config.scope == "world"):
+            has_groups = self._has_custom_groups and self._config.scope == "world"
+            if (has_other_backend or has_groups) and not self._node_defaults.chosen:
                 warn_user(f"exchange: {self.algorithm}")
         self.has_residual = has_residual(self.exchange)
         """True if the exchange carries a residual from one pass to the next."""
@@ -377,6 +395,9 @@ class LoopExchange:
         self._rollback.mark_discarded(self._find_positions(parameters))
 
     def _on_update(self, step: OptimizerStep) -> None:
+        if self._prints_at_update:
+            self._prints_at_update = False
+            warn_user(f"exchange: {self.algorithm}")
         if self.has_residual:
             self._rollback.mark_applied(self._find_positions(optimizer_params(step.optimizer)))
             if self._checks_momentum:
@@ -453,6 +474,7 @@ class LoopExchange:
         residual_owner = self.clipping or self.exchange
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self.exchange.adam_rule is not None
+        self._prints_at_update |= self._is_first_rank and bool(self._node_defaults.chosen)
         kept = read_kept_settings(state.counters)
         self._finds_tables = kept.finds_tables
         self._finds_rare_inputs = kept.finds_rare_inputs

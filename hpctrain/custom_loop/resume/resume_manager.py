@@ -9,6 +9,7 @@ moment.
 from __future__ import annotations
 
 import logging
+import math
 import os
 import sys
 import threading
@@ -228,6 +229,11 @@ class ResumeManager:
         if self._comm.rank == 0:
             self._timer.watch_script(self.exit_stack)
 
+    def _count_epoch_batches(self) -> float:
+        """Return the batches of all tracked loaders in an epoch; infinity if that is unknown."""
+        lengths = [loader.length or math.inf for loader in self.loaders.values()]
+        return sum(lengths) or math.inf
+
     def resumable_range(self, start: int, end: int, *, stops: bool) -> Iterator[int]:
         """Like `range` for epochs or steps, but skip those done before a resume. Collective.
 
@@ -247,6 +253,9 @@ class ResumeManager:
         if not self.position.loops.depth:
             self._last_step = None
             self.listener.on_outer_loop(counts_steps=stops)
+            steps_per_iteration = 1 if stops else self._count_epoch_batches()
+            for model in self.state.models:
+                model.fit_to_run(max(end - start, 1) * steps_per_iteration)
         loops = self.position.loops
         replay = self.checkpoints.random_replay
         loop = loops.next_loop

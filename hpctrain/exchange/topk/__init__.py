@@ -27,6 +27,8 @@ al. 2021 (HiTopKComm, arXiv 2010.10458).
     shard_state.py                the shards' part of a checkpoint
     bucket_bundles.py             which buckets share their messages
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
+    node_defaults.py              the settings for Adam on many nodes
+    dense_start.py                the dense first steps, in 4 bits
     sparse_collective.py          the base class of the sparse collectives
     sparse_allgather.py           algorithm = "gather"
     sparse_reduce_scatter.py      the collective "owner"
@@ -44,6 +46,7 @@ al. 2021 (HiTopKComm, arXiv 2010.10458).
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping
     compress/topk/select.py            the selection (on GPUs, select_gpu.py)
     compress/topk/sparse_codec.py      the wire format
+    compress/topk/compact_formats.py   its formats of about ten bits for an element
     optimizer/sparse_adamw.py          AdamW on the received elements, on CPUs
 
 A name's suffix gives its length: _P all parameters, _N a shard or bucket, _K the selected elements.

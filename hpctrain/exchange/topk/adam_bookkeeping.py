@@ -44,6 +44,7 @@ class AdamBookkeeping:
         self._flat = flat
         self._comm = comm
         self._snapshot: _Snapshot | None = None
+        self._dense_steps = 0
 
     def enable(self, config: TopkSettings, positions: Collection[int]) -> str:
         """Create the rule, given the parameters whose first moment in Adam can be reached.
@@ -63,6 +64,13 @@ class AdamBookkeeping:
         if positions:  # otherwise nothing is compressed, and the optimizer is not Adam
             self.rule = AdamRule(self._flat, compressed, config.density)
         return ""
+
+    def use_settings(self, config: TopkSettings) -> None:
+        """Follow the settings that top-k has chosen, or that a checkpoint has brought."""
+        self._dense_steps = config.dense_steps or 0
+        if self.rule:
+            self.rule.density = config.density
+            self.rule.is_portable = config.values == "log4" and self._flat.device.type == "cpu"
 
     def weights(self, shard: ShardLayout) -> SelectionWeights | None:
         """Return the weights by which a shard's elements are ranked in this step."""
@@ -95,7 +103,8 @@ class AdamBookkeeping:
         if step in OBSERVED_STEPS and rule.table_finder:
             rule.tables = rule.table_finder.find(self._comm, rule.tables)
         if densities:
-            rule.record_sum(read_sum, densities, step, accumulates=self._accumulates(step))
+            sparse_steps = max(step - self._dense_steps, 0)
+            rule.record_sum(read_sum, densities, sparse_steps, accumulates=self._accumulates(step))
 
     def discard_step(self) -> None:
         """Cancel the momentum correction of a step that is skipped."""
@@ -134,14 +143,17 @@ class AdamBookkeeping:
         tensors["mean_squares"] = Placed(source.squares_F)
         return State(tensors, counters)
 
-    def load_state(self, state: State) -> None:
-        """Restore the rule, or turn it off in a run that was begun without it."""
-        kept = read_kept_settings(state.counters)
-        if not kept.uses_adam_rule:
+    def keep_rule_of(self, state: State) -> None:
+        """Turn the rule off if a checkpoint's run began without it."""
+        if not read_kept_settings(state.counters).uses_adam_rule:
             self.rule = None
+
+    def load_state(self, state: State) -> None:
+        """Restore the rule from a checkpoint, after `use_settings` has got that run's settings."""
         rule = self.rule
         if rule is None:
             return
+        kept = read_kept_settings(state.counters)
         if not kept.finds_tables:
             rule.table_finder = None
         elif rule.table_finder:

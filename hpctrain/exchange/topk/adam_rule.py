@@ -82,7 +82,7 @@ class AdamRule:
     Args:
         flat: The model.
         positions: The ascending indices of the parameters that top-k may compress.
-        density: The configured fraction of the elements that a node sends.
+        density: The first value of that attribute.
 
     Attributes:
         squares_F: R and C of all matrices, identical on all ranks. Each step makes a new tensor, so
@@ -91,10 +91,14 @@ class AdamRule:
             next `set_squares`.
         table_finder: None if the run treats tables like other matrices.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
+        density: The fraction of the elements that a node sends, after any warm-up.
+        is_portable: True if the weights must be bitwise identical on all CPUs, because messages are
+            decoded with them. The order of torch's sums depends on the processor's vector width.
     """
 
     def __init__(self, flat: FlatModel, positions: Sequence[int], density: float = 1.0) -> None:
-        self._density = density
+        self.density = density
+        self.is_portable = False
         self._flat = flat
         self._matrices: dict[int, _Matrix] = {}
         table = []
@@ -134,14 +138,17 @@ class AdamRule:
         floored_F = squares_F + _MIN_SQUARE
         for position, matrix in self._matrices.items():
             rows_R = floored_F[matrix.rows]
-            rows_R /= rows_R.mean()
+            rows_R /= self._mean(rows_R)
             kind = self.tables.get(position)
             if kind == ROWS:
                 rows_R.clamp_(min=_TABLE_FLOOR)
             elif kind == COLUMNS:
                 columns_C = floored_F[matrix.columns]
-                columns_C.clamp_(min=_TABLE_FLOOR * columns_C.mean())
+                columns_C.clamp_(min=_TABLE_FLOOR * self._mean(columns_C))
         torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
+
+    def _mean(self, vector: Tensor) -> Tensor | float:
+        return float(vector.numpy().mean()) if self.is_portable else vector.mean()
 
     def _has_starved_tables(self) -> bool:
         """Return True if much of the model lies in tables whose rows are hardly ever received.
@@ -153,7 +160,7 @@ class AdamRule:
             size = matrix.height * matrix.width
             total += size
             per_input = matrix.height if self.tables.get(position) == COLUMNS else matrix.width
-            if position in self.tables and self._density * per_input < _MIN_SENT_PER_ROW:
+            if position in self.tables and self.density * per_input < _MIN_SENT_PER_ROW:
                 starved += size
         return starved >= _MIN_STARVED_SHARE * total
 
@@ -162,7 +169,11 @@ class AdamRule:
 
         This is called after that gradient was clipped as an outlier.
         """
-        self.set_squares(torch.lerp(self._earlier_squares_F, self.squares_F, factor**2))
+        earlier_F = self._earlier_squares_F
+        if self.is_portable:  # only some processors fuse the two operations of `lerp`
+            self.set_squares(earlier_F + (self.squares_F - earlier_F) * factor**2)
+        else:
+            self.set_squares(torch.lerp(earlier_F, self.squares_F, factor**2))
 
     def record_sum(
         self,
@@ -177,7 +188,7 @@ class AdamRule:
         Args:
             read_sum: Returns a parameter's summed gradient as a vector, given its index.
             densities: The fraction that each node has sent of each parameter's bucket.
-            step: The number of earlier exchanges, which bounds how long an element has waited.
+            step: The number of earlier sparse exchanges, which bounds an element's wait.
             accumulates: True if the optimizer's next step also gets the previous sum.
         """
         earlier = self._received if accumulates else {}
@@ -191,7 +202,8 @@ class AdamRule:
             if isinstance(total, SparseVector):
                 counts_R, rows_R, columns_C = map(torch.from_numpy, sparse_squares[position])
             else:
-                counts_R, rows_R, columns_C = _sum_dense_squares(total.view(matrix.height, -1))
+                sum_RC = total.view(matrix.height, -1)
+                counts_R, rows_R, columns_C = _sum_dense_squares(sum_RC, portable=self.is_portable)
             fresh += [rows_R / matrix.width, columns_C / matrix.height]
             entries = sparse.get(position)
             if position in earlier:
@@ -306,9 +318,13 @@ def _overdue_shares(width: int, min_rate: float, beta: float) -> np.ndarray:
     return shares.astype(np.float32)
 
 
-def _sum_dense_squares(sum_RC: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _sum_dense_squares(sum_RC: Tensor, *, portable: bool) -> tuple[Tensor, Tensor, Tensor]:
     """Return each row's number of non-zeros, and the sums of squares of the rows and columns."""
     squares_RC = sum_RC.square()
+    if portable:
+        with np.errstate(over="ignore"):  # the caller limits the sums
+            rows_R, columns_C = (torch.from_numpy(squares_RC.numpy().sum(axis)) for axis in (1, 0))
+        return sum_RC.count_nonzero(1), rows_R, columns_C
     return sum_RC.count_nonzero(1), squares_RC.sum(1), squares_RC.sum(0)
 
 

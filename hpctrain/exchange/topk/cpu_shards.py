@@ -31,6 +31,9 @@ class CpuShards(GradientShards):
                 residual_N = self._shared_floats(shard.shard_id, layout.residual)
                 yield slice(layout.start, layout.stop), torch.from_numpy(residual_N)
 
+    def dense_sum(self, shard: GradientShard) -> torch.Tensor:
+        return torch.from_numpy(shard.sum_N)
+
     def close(self) -> None:
         zeros_P = np.zeros(self._flat.n_params, np.float32)  # takes no memory until written
         self._flat.place_gradients(torch.from_numpy(zeros_P), is_zero=True)
@@ -50,9 +53,9 @@ class CpuShards(GradientShards):
 
         n = self._flat.n_params
         if self.senders.count > 1:
-            return choose_numba_or_numpy(TOPK, n, self._config.kernel)
+            return choose_numba_or_numpy(TOPK, n, self.config.kernel)
         # A single sender only accumulates, which gains less, and never insists on numba.
-        if self._config.kernel == "numpy" or n < _MIN_ELEMENTS_TO_ACCUMULATE_WITH_NUMBA:
+        if self.config.kernel == "numpy" or n < _MIN_ELEMENTS_TO_ACCUMULATE_WITH_NUMBA:
             return "numpy"
         return choose_numba_or_numpy(TOPK, n)
 
@@ -71,7 +74,7 @@ class CpuShards(GradientShards):
         layout = shard.layout
         region = slice(layout.start, layout.stop)
         peer_grads = []
-        if self._config.dense_backend != "horovod":  # Horovod gives every rank the node's sum
+        if self.config.dense_backend != "horovod":  # Horovod gives every rank the node's sum
             for rank in range(self.senders.intra_comm.size):
                 if rank != shard.shard_id:
                     peer_grads.append(self._gradient_of(rank)[region])

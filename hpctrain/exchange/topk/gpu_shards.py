@@ -62,6 +62,9 @@ class GpuShards(GradientShards):
             self._sums.all_gather_in_node(bucket_N)
             yield slice(start, stop), bucket_N
 
+    def dense_sum(self, shard: GradientShard) -> torch.Tensor:
+        return self._gradient(shard.layout)
+
     def write_dense_update(self, bucket: int) -> None:
         """Overwrite this rank's shard of the gradient with its input to an all-reduce. Local.
 

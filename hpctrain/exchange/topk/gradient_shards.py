@@ -14,27 +14,31 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
 
 import numpy as np
 import torch
 
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, alias_renamed_methods
+from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
 from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
+from hpctrain.exchange.topk.node_defaults import with_largest_defaults
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
@@ -52,6 +56,8 @@ KINDS: dict[str, type[SparseCollective]] = {
 """The sparse collectives, by the value of `exchange.algorithm`."""
 MessageSizes = type[SparseCollective] | SliceLeaders
 """Provides `inbox_bytes` and `sent_bytes`, with or without routing through groups of nodes."""
+BucketMode = Literal["sparse", "dense", "quantized"]
+"""How a step sums a bucket: by top-k, in float32, or in the 4 bits of `dense_start.py`."""
 _STATS_COLUMNS = 6
 """A row of statistics holds the three fields of `CombinedHeader`, the squared numerator and
 denominator of the constant xi (`convergence_monitor.py`), and the gradient's squared norm.
@@ -61,6 +67,8 @@ _GRAD_SQ_COLUMN = 5
 
 _FLOAT32_BYTES = 4
 _FLOAT64_BYTES = 8
+_INT4_SHARE = (SCALE_BYTES + CODE_BYTES) / (CHUNK * _FLOAT32_BYTES)
+"""The bytes of a quantized vector, as a share of its bytes in float32."""
 _CACHE_LINE_BYTES = 64
 
 
@@ -251,10 +259,13 @@ class GradientShards(ABC):
         self.senders = senders
         self._leaders = leaders
         self.kind = config.choose_collective(leaders.n_groups if leaders else senders.count)
+        self.is_builtin = KINDS[self.kind] in GPU_COLLECTIVES
+        """False if the sparse collective is a user's."""
         self.sizes: MessageSizes = leaders or KINDS[self.kind]
         self.warmup = make_density_warmup(config, self.sizes, senders.count)
         """The warm-up schedule of the density."""
-        self._config = config
+        self.config = config
+        """The settings, which include those that top-k has chosen after `use_settings`."""
         self._coding = config.coding
         self._flat = context.flat
 
@@ -329,6 +340,26 @@ class GradientShards(ABC):
     def _squared_shard_norms(self) -> list[float]:
         """Return the squared norm of this rank's shard of each bucket."""
 
+    @abstractmethod
+    def dense_sum(self, shard: GradientShard) -> torch.Tensor:
+        """Return the (N,) vector on the model's device that takes a shard's quantized sum."""
+
+    def use_settings(
+        self, config: TopkSettings, find_weights: Callable[[ShardLayout], SelectionWeights | None]
+    ) -> None:
+        """Change the density and the formats of the built-in collectives. Local.
+
+        `find_weights` returns a shard's selection weights. Each shard's k must then be set again.
+        """
+        self.config = config
+        self._coding = config.coding
+        self._traffic = (None, {})
+        for shard in chain.from_iterable(self.by_bucket):
+            if shard.sparse is not None:
+                weights = find_weights(shard.layout) if config.values == "log4" else None
+                shard.sparse.set_format(self._coding, weights, self.selector.kernel)
+                shard.k = 0
+
     def iter_objects_with_residual(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
         """Yield this rank's objects that store unsent gradient values, for a rollback. Local."""
         for shard, feedback in self.own.values():
@@ -390,19 +421,19 @@ class GradientShards(ABC):
             xi=math.sqrt(error_sq / update_sq) if update_sq else math.nan,
         )
 
-    def topk_metrics(self, is_dense: Sequence[bool], report: TopkStepStats) -> dict[str, float]:
+    def topk_metrics(self, modes: Sequence[BucketMode], report: TopkStepStats) -> dict[str, float]:
         """Return this step's top-k metrics for metrics.jsonl. Local.
 
         They are the fraction of elements sent, the bytes sent, the norm of the error-feedback
         residuals, and the convergence constant xi.
 
         Args:
-            is_dense: For each bucket, True if it was all-reduced densely.
+            modes: How each bucket was summed.
             report: The result of `read_combined_stats`.
         """
-        choices = tuple(is_dense), [shard.k for shards in self.by_bucket for shard in shards]
+        choices = tuple(modes), [shard.k for shards in self.by_bucket for shard in shards]
         if choices != self._traffic[0]:
-            self._traffic = choices, self._count_traffic(is_dense)
+            self._traffic = choices, self._count_traffic(modes)
         metrics = dict(self._traffic[1])
         # NaN marks a value that this step did not measure.
         if not math.isnan(report.residual_sq):
@@ -411,23 +442,26 @@ class GradientShards(ABC):
             metrics["xi"] = report.xi
         return metrics
 
-    def _count_traffic(self, is_dense: Sequence[bool]) -> dict[str, float]:
+    def _count_traffic(self, modes: Sequence[BucketMode]) -> dict[str, float]:
         n_senders = self.senders.count
         sent_elements = 0
         between_groups = 0
         sent_bytes = 0.0
-        for shards, dense in zip(self.by_bucket, is_dense, strict=True):
+        for shards, mode in zip(self.by_bucket, modes, strict=True):
+            dense = mode != "sparse"
+            share = _INT4_SHARE if mode == "quantized" else 1
             for shard in shards:
                 if dense:
                     sent_elements += shard.layout.numel
-                    sent_bytes += _ring_allreduce_bytes(shard.layout.numel, n_senders)
+                    sent_bytes += share * _ring_allreduce_bytes(shard.layout.numel, n_senders)
                 else:
                     sent_elements += shard.k
                     sent_bytes += self.sizes.sent_bytes(n_senders, self._coding, shard.k)
                 if self._leaders:
-                    between_groups += self._leaders.bytes_between_groups(
+                    nbytes = self._leaders.bytes_between_groups(
                         shard.layout.numel, n_senders, self._coding, 0 if dense else shard.k
                     )
+                    between_groups += round(share * nbytes)
 
         metrics = {"density": sent_elements / self._flat.n_params, "bytes_formula": sent_bytes}
         if self._leaders:
@@ -436,7 +470,7 @@ class GradientShards(ABC):
 
     def describe_algorithm(self, *, uses_nccl: bool) -> str:
         """Describe the top-k algorithm, its density and its encoding in one log line. Local."""
-        config = self._config
+        config = self.config
         if self.senders.count == 1:
             if uses_nccl:
                 how = "by NCCL"
@@ -449,6 +483,9 @@ class GradientShards(ABC):
         sender = "node" if self.senders.by_node else "rank"
         text = f"{self.kind} of {config.density:.3g} of the elements per {sender}"
         text += f", {config.index} and {config.values}"
+        if config.dense_steps:
+            precision = "4 bits" if config.quantizes_dense_steps else "float32"
+            text += f", after {config.dense_steps} dense steps in {precision}"
         if self._rule.masking:
             text += ", momentum masked"
         return text
@@ -465,7 +502,7 @@ class GradientShards(ABC):
         self, buckets: Sequence[GradientBucket], offset: int
     ) -> list[list[ShardLayout]]:
         """Split each bucket into shards, whose shared memory begins at the byte `offset`."""
-        config = self._config
+        config = self.config
         n_shards = self.senders.n_shards
         # The inboxes have room for the run's largest k. A warm-up stage of density 1 needs none.
         densities = [density for density in self.warmup.stage_densities if density < 1.0]
@@ -496,6 +533,11 @@ class GradientShards(ABC):
         vector_bytes = _FLOAT32_BYTES * n if self._shares_vectors else 0
         if max_k:
             inbox_bytes = self.sizes.inbox_bytes(n, self.senders.count, self._coding, max_k)
+            # Whether the run has the defaults for many nodes is known only after construction.
+            largest = with_largest_defaults(self.config)
+            k = largest.count(n, largest.density)
+            for_defaults = self.sizes.inbox_bytes(n, self.senders.count, largest.coding, k)
+            inbox_bytes = max(inbox_bytes, for_defaults)
             residual_bytes = vector_bytes if self.adam else 0
         else:
             inbox_bytes = vector_bytes

@@ -9,7 +9,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.numba_fallback import ChosenKernel
+from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
+from hpctrain.compress.topk.select import SparseEntries
 from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.state import StridedRange
 
@@ -49,6 +53,31 @@ class BlockCyclicPartition:
         if weights is None:
             return None
         return replace(weights, span=self.part_range(part, weights.span.start))
+
+    def split(
+        self, entries: SparseEntries, kernel: ChosenKernel
+    ) -> tuple[np.ndarray, RaggedEntries]:
+        """Return the (K,) indices of a selection in the order of their parts, and those parts."""
+        if kernel == "numba":
+            from hpctrain.compress.topk.entries_numba import split_by_part
+
+            arguments = entries.indices_K, entries.values_K, self.n, self._bits, self.parts
+            counts_M, indices_K, positions_K, values_K = split_by_part(*arguments)
+            return indices_K, RaggedEntries(counts_M, positions_K, values_K)
+        order_K, counts_M = self.order_by_part(entries.indices_K)
+        indices_K = entries.indices_K[order_K]
+        positions_K = self.to_local_indices(indices_K)
+        return indices_K, RaggedEntries(counts_M, positions_K, entries.values_K[order_K])
+
+    def join(self, by_part: RaggedEntries, kernel: ChosenKernel) -> tuple[np.ndarray, np.ndarray]:
+        """Return the (K,) int64 indices and the values of all parts. With numba, they ascend."""
+        counts_M, positions_K, values_K = by_part
+        if kernel == "numba":
+            from hpctrain.compress.topk.entries_numba import join_parts
+
+            return tuple(join_parts(by_part.edges, positions_K, values_K, self.n, self._bits))
+        parts_K = np.arange(self.parts).repeat(counts_M)
+        return self.local_to_global_indices(parts_K, positions_K), values_K
 
     def order_by_part(self, indices_K: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Return the stable order that sorts indices by their parts, and each part's count."""
@@ -91,13 +120,15 @@ class HoldsPartialSums(SparseCollective):
         self._before_step_N = self._residual_N
         self._snapshot_N: Tensor | None = None
 
-    def _begin_residual(self, decay: float) -> Tensor:
+    def _begin_residual(self, feedback: AnyErrorFeedback) -> Tensor:
         """Return this step's residual as (parts, length), in a reused buffer if there is one."""
         spare_N = self._before_step_N
-        if spare_N is self._residual_N or spare_N is self._snapshot_N:
+        if feedback.overwrites_residual:
+            spare_N = self._residual_N
+        elif spare_N is self._residual_N or spare_N is self._snapshot_N:
             spare_N = torch.empty_like(spare_N)
         self._before_step_N = self._residual_N
-        self._residual_N = torch.mul(self._before_step_N, decay, out=spare_N)
+        self._residual_N = torch.mul(self._before_step_N, feedback.decay, out=spare_N)
         return self._residual_N.view(-1, self._part_length)
 
     def unforwarded_sums(self, start: int) -> tuple[Tensor, tuple[StridedRange, ...]]:

@@ -20,8 +20,7 @@ Shapes: M nodes and slices, G groups, L led slices, K entries, B bytes of a mess
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -29,12 +28,11 @@ import numpy as np
 import torch
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
-from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
-from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
+from hpctrain.compress.topk.sparse_codec_ragged import RaggedSparseCodec
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, MessageHeaders
-from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter, scatter_capacity
+from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.transport.bundled_transfers import send_rows
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
@@ -125,11 +123,8 @@ class SliceLeaders:
         return per_other_group * (self.n_groups - 1)
 
 
-class SliceLeaderCollective(HoldsPartialSums):
+class SliceLeaderCollective(SparseReduceScatter):
     """Sums one shard's top-k elements through the slice leaders, on a CPU."""
-
-    inbox_bytes = staticmethod(SparseReduceScatter.inbox_bytes)
-    sent_bytes = staticmethod(SparseReduceScatter.sent_bytes)
 
     def __init__(
         self,
@@ -141,17 +136,11 @@ class SliceLeaderCollective(HoldsPartialSums):
         leaders: SliceLeaders,
     ) -> None:
         self._leaders = leaders
+        self._results_per_part = leaders.results_per_slice
         super().__init__(n, size, coding, inbox, me)
 
     def _partition_among_senders(self) -> None:
         self._hold_parts(self._leaders.led_slices(self._rank), torch.device("cpu"))
-        self._held_lengths = [self._partition.part_length(part) for part in self._held_parts]
-
-    def set_count(self, k: int) -> None:
-        self._k = k
-        n = self._part_length
-        self._scatter = RaggedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
-        self._gather = RaggedSparseCodec(n, math.ceil(k / self._size), self._coding)
 
     def exchange(
         self,
@@ -163,81 +152,14 @@ class SliceLeaderCollective(HoldsPartialSums):
         phases: Sequence[Communicator],
     ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
         headers = MessageHeaders(step, bucket, feedback, wanted)
-        residual_LN = self._begin_residual(feedback.decay).numpy()
 
         def sum_and_select(received: np.ndarray, rows: slice, is_first: bool) -> _Rows:
-            codec = self._scatter if is_first else self._gather
-            headers.validate(received, codec.nbytes, codec.capacity)
-            sums_LN = residual_LN[rows]
-            _add_to_rows(sums_LN, codec.decode(received))
-            largest = self._select_in_rows(sums_LN, rows, feedback, selector, headers)
-            messages, sent_K = self._gather.encode(largest)
-            _add_to_rows(sums_LN, largest._replace(values_K=-sent_K))
+            if is_first:
+                self._begin_residual(feedback)
+            self._add_messages(received, self._scatter if is_first else self._gather, rows, headers)
             yield from ()  # only a GPU has to wait here
-            return headers.seal(messages)
+            return self._encode_largest_sums(rows, feedback, selector, headers)
 
-        entries = feedback.select_topk(selector, self._k)
-        headers.finite = entries.finite
-        indices_K, by_slice = self._sort_by_slice(entries if entries.finite else NO_ENTRIES)
-        messages_MB, sent_K = self._scatter.encode(by_slice)
-        feedback.subtract_sent_values(indices_K, sent_K)
-        results = yield from self._leaders.run_hops(headers.seal(messages_MB), sum_and_select)
+        messages_MB = self._encode_for_owners(feedback, selector, headers)
+        results = yield from self._leaders.run_hops(messages_MB, sum_and_select)
         return self._leaders.store_results(results, self._inbox, headers, self._gather)
-
-    def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield one pair for each group with "gather", and else a single pair. Local."""
-        shape = (self._size, self._leaders.results_per_slice, self._gather.nbytes)
-        messages_GMB = self._inbox[: math.prod(shape)].reshape(shape).swapaxes(0, 1)
-        counts, positions_K, values_K = self._gather.decode(messages_GMB.reshape(-1, shape[2]))
-        slices_K = (np.arange(len(counts)) % self._size).repeat(counts)
-        indices_K = self._partition.local_to_global_indices(slices_K, positions_K)
-        start = 0
-        for stop in counts.cumsum()[self._size - 1 :: self._size]:
-            yield indices_K[start:stop], values_K[start:stop]
-            start = stop
-
-    def _sort_by_slice(self, entries: SparseEntries) -> tuple[np.ndarray, RaggedEntries]:
-        """Return the indices and the entries that fit the messages, ordered by their slices."""
-        order_K, counts_M = self._partition.order_by_part(entries.indices_K)
-        capacity = self._scatter.capacity
-        if counts_M.max() > capacity:  # an overfull message takes its largest entries
-            places = np.split(order_K, counts_M.cumsum()[:-1])
-            for part in (counts_M > capacity).nonzero()[0]:
-                kept = trim_to_topk(entries.subset(places[part]), capacity)
-                places[part] = entries.indices_K.searchsorted(kept.indices_K)
-            order_K = np.concatenate(places)
-            counts_M = np.minimum(counts_M, capacity)
-        indices_K = entries.indices_K[order_K]
-        positions_K = self._partition.to_local_indices(indices_K)
-        return indices_K, RaggedEntries(counts_M, positions_K, entries.values_K[order_K])
-
-    def _select_in_rows(
-        self,
-        sums_LN: np.ndarray,
-        rows: slice,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        headers: MessageHeaders,
-    ) -> RaggedEntries:
-        """Return the largest sums of these rows of the residual, as many as a message holds."""
-        counts, positions, values = [], [], []
-        held = zip(sums_LN, self._held_parts[rows], self._held_lengths[rows], strict=True)
-        for sums_N, part, length in held:
-            weights = self._partition.part_weights(part, feedback.weights)
-            largest = selector.select_topk(sums_N[:length], self._gather.capacity, weights=weights)
-            if not largest.finite:
-                headers.finite = False
-                largest = NO_ENTRIES
-            counts.append(len(largest.indices_K))
-            positions.append(largest.indices_K)
-            values.append(largest.values_K)
-        return RaggedEntries(np.array(counts), np.concatenate(positions), np.concatenate(values))
-
-
-@np.errstate(all="ignore")  # the selection reports inf and NaN
-def _add_to_rows(matrix_LN: np.ndarray, vectors: RaggedEntries) -> None:
-    """Add sparse vectors in their order; each row gets the same number of consecutive ones."""
-    n_rows, n = matrix_LN.shape
-    counts_L = vectors.counts_M.reshape(n_rows, -1).sum(axis=1)
-    indices_K = np.arange(0, n_rows * n, n).repeat(counts_L) + vectors.positions_K
-    np.add.at(matrix_LN.reshape(-1), indices_K, vectors.values_K)

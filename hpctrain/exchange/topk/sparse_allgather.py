@@ -18,7 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, TopkSelector
+from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
@@ -45,8 +45,9 @@ class SparseAllgather(SparseCollective):
         nbytes = self._coding.message_nbytes(self._n, k)
         self._received = self._inbox[: self._size * nbytes]
         self._outbox = np.zeros(nbytes, np.uint8)
-        self._slots = split_into_slots(self._received, self._size, self._n, k, self._coding)
-        (self._out_slot,) = split_into_slots(self._outbox, 1, self._n, k, self._coding)
+        layout = (self._n, k, self._coding, self._kernel)
+        self._slots = split_into_slots(self._received, self._size, *layout)
+        (self._out_slot,) = split_into_slots(self._outbox, 1, *layout)
 
     def exchange(
         self,
@@ -73,7 +74,7 @@ class SparseAllgather(SparseCollective):
         if entries.finite:
             # Algorithm 1: residual <- acc - TopK(acc). Subtracting the values as they were encoded
             # also keeps their rounding errors for a later step.
-            sent_K = self._out_slot.encode(step, bucket, entries, header)
+            sent_K = self._encode(step, bucket, entries, header)
             feedback.subtract_sent_values(entries.indices_K, sent_K)
         else:
             # The other senders still wait for a message. Its header tells them of the inf or NaN.
@@ -87,4 +88,17 @@ class SparseAllgather(SparseCollective):
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for slot in self._slots:
             _, indices_K, values_K = slot.decode(step, bucket)
+            if self._value_weights:
+                values_K /= self._value_weights.take(indices_K, self._kernel)
             yield indices_K, values_K
+
+    def _encode(
+        self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
+    ) -> np.ndarray:
+        """Write this sender's message, and return the (K,) values that all ranks will apply."""
+        if not self._value_weights:
+            return self._out_slot.encode(step, bucket, entries, header)
+        weights_K = self._value_weights.take(entries.indices_K, self._kernel)
+        weighted = SparseEntries(entries.indices_K, entries.values_K * weights_K)
+        sent_K: np.ndarray = self._out_slot.encode(step, bucket, weighted, header) / weights_K
+        return sent_K

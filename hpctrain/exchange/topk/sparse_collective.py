@@ -11,8 +11,10 @@ import torch
 from torch import Tensor
 
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, AcceptsReleasedNames
+from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
@@ -94,6 +96,8 @@ class SparseCollective(AcceptsReleasedNames, ABC):
     """
 
     _renamed_methods = RENAMED_IN_SPARSE_COLLECTIVES
+    _kernel: ChosenKernel = "numpy"
+    _value_weights: SelectionWeights | None = None
 
     def __init__(
         self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
@@ -105,6 +109,21 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         self._rank = me
         self._partition_among_senders()
         self.set_count(0)
+
+    def set_format(
+        self, coding: SparseEncoding, value_weights: SelectionWeights | None, kernel: ChosenKernel
+    ) -> None:
+        """Change the messages of a built-in collective, from the next `set_count` on. Local.
+
+        Args:
+            coding: The wire format of indices and values.
+            value_weights: If given, a message holds each value times its weight, so that a coarse
+                format is equally precise for all rows and columns. They are equal on all ranks.
+            kernel: The implementation of the operations on a CPU.
+        """
+        self._coding = coding
+        self._value_weights = value_weights
+        self._kernel = kernel
 
     def _partition_among_senders(self) -> None:  # noqa: B027 - optional
         """Divide the shard's indices among the senders, if the algorithm needs that. Local."""

@@ -114,6 +114,7 @@ class BatchedSparseCollective(SparseCollective):
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         indices_SMC, values_SMC = self._decode_results([self._inbox], step)
+        values_SMC = _unweigh(values_SMC, self._weights_at(indices_SMC))
         n_messages = self._size * self._results_per_sender
         indices_MC = indices_SMC.view(n_messages, -1).cpu().numpy()
         values_MC = values_SMC.view(n_messages, -1).cpu().numpy()
@@ -134,10 +135,11 @@ class BatchedSparseCollective(SparseCollective):
         indices_SMC, values_SMC = self._decode_results(inboxes, step)
         starts_S = torch.arange(0, len(vector_N), self._n, device=self._device)
         indices_K = (indices_SMC + starts_S.view(-1, 1, 1)).flatten()
+        values_K = _unweigh(values_SMC.flatten(), self._weights_at(indices_K))
         if self._results_overlap:
-            vector_N.index_put_((indices_K,), sign * values_SMC.flatten(), accumulate=True)
+            vector_N.index_put_((indices_K,), sign * values_K, accumulate=True)
         else:
-            vector_N.index_add_(0, indices_K, values_SMC.flatten(), alpha=sign)
+            vector_N.index_add_(0, indices_K, values_K, alpha=sign)
 
     @abstractmethod
     def _run_rounds(
@@ -148,6 +150,10 @@ class BatchedSparseCollective(SparseCollective):
     @abstractmethod
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         """Return the (S, M, C) indices within each shard and the values, padded with zeros."""
+
+    def _weights_at(self, indices: Tensor) -> Tensor | None:
+        """Return the factors on the values at these indices in a message, if there are any."""
+        return self._value_weights.take_on_device(indices) if self._value_weights else None
 
     def _messages_in(self, inbox: np.ndarray, codec: BatchedSparseCodec) -> np.ndarray:
         """Return the start of a byte buffer that holds the messages of all senders."""
@@ -186,7 +192,8 @@ class GpuSparseAllgather(BatchedSparseCollective):
         codec = self._codec
         acc_N = feedback.device_accumulator()
         largest = select_topk_row(acc_N, codec.capacity, feedback.device_scores())
-        message_1B = _encode_and_subtract(codec, largest, feedback)
+        message_1B, sent_1C = _encode(codec, largest, self._weights_at(largest.indices_MC))
+        feedback.subtract_sent_rows(largest, sent_1C)
         inbox = self._messages_in(self._inbox, codec)
         return (yield from rounds.send(phases[0].iallgather, codec, message_1B, inbox))
 
@@ -233,6 +240,15 @@ class BatchedSparseReduceScatter(BatchedSparseCollective, HoldsPartialSums):
         held_LN = by_part[numpy_to_device(np.array(parts), self._device)].flatten(1)
         return sums * held_LN[:, : self._partition.part_length(0)].view_as(sums)
 
+    def _weights_in_parts(self, rows: SparseRows, parts: Sequence[int]) -> Tensor | None:
+        """Return `_weights_at` for messages, equally many of which belong to each part in turn."""
+        if not self._value_weights:
+            return None
+        owners_M = np.repeat(parts, len(rows.indices_MC) // len(parts))
+        owners_M1 = numpy_to_device(owners_M, self._device).unsqueeze(1)
+        indices_MC = self._to_indices(owners_M1, rows.indices_MC)
+        return self._weights_at(indices_MC.clamp_(max=self._n - 1))  # padding may lie beyond
+
     def _encode_for_owners(self, feedback: GpuErrorFeedback) -> Tensor:
         """Return each owner's message, and subtract the sent values from the accumulator."""
         rows = self._select_by_owner(feedback.device_accumulator(), feedback.device_scores())
@@ -241,7 +257,8 @@ class BatchedSparseReduceScatter(BatchedSparseCollective, HoldsPartialSums):
         cycles_MC = rows.indices_MC // (block * self._size)
         offsets_MC = rows.indices_MC & (block - 1)  # the block's length is a power of two
         positions_MC = offsets_MC.add_(cycles_MC, alpha=block)
-        messages_MB, sent_MC = self._scatter.encode(replace(rows, indices_MC=positions_MC))
+        by_owner = replace(rows, indices_MC=positions_MC)
+        messages_MB, sent_MC = _encode(self._scatter, by_owner, self._weights_at(rows.indices_MC))
         feedback.subtract_sent_rows(rows, sent_MC)
         return messages_MB
 
@@ -269,10 +286,12 @@ class BatchedSparseReduceScatter(BatchedSparseCollective, HoldsPartialSums):
         held_N = self._residual_N
         if feedback.decay != 1.0:
             held_N = held_N * feedback.decay
-        sums_N = held_N.index_put((rows.indices_MC,), rows.values_MC, accumulate=True)
+        values_MC = _unweigh(rows.values_MC, self._weights_in_parts(rows, self._held_parts))
+        sums_N = held_N.index_put((rows.indices_MC,), values_MC, accumulate=True)
         scores_N = self._weigh_parts(sums_N, self._held_parts, feedback.weights)
         largest = select_topk_row(sums_N, self._gather.capacity, scores_N)
-        message_1B, sent_1C = self._gather.encode(largest)
+        weights_1C = self._weights_in_parts(largest, self._held_parts)
+        message_1B, sent_1C = _encode(self._gather, largest, weights_1C)
         self._residual_N = sums_N.index_add_(0, largest.indices_MC[0], sent_1C[0], alpha=-1)
         return message_1B
 
@@ -307,7 +326,7 @@ class GpuSliceLeaders(BatchedSparseReduceScatter):
     def _run_rounds(
         self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
     ) -> _Exchange:
-        residual_LN = self._begin_residual(feedback.decay)
+        residual_LN = self._begin_residual(feedback)
 
         def sum_and_select(
             received: np.ndarray, rows: slice, is_first: bool
@@ -317,10 +336,12 @@ class GpuSliceLeaders(BatchedSparseReduceScatter):
             pinned = pinned_copy(torch.from_numpy(received), self._device)
             summands = codec.decode(pinned.to(self._device, non_blocking=True))
             sums_LN = residual_LN if is_first else residual_LN[rows]
-            _add_to_rows(sums_LN, summands.indices_MC, summands.values_MC)
-            scores_LN = self._weigh_parts(sums_LN, self._held_parts[rows], feedback.weights)
+            parts = self._held_parts[rows]
+            values_MC = _unweigh(summands.values_MC, self._weights_in_parts(summands, parts))
+            _add_to_rows(sums_LN, summands.indices_MC, values_MC)
+            scores_LN = self._weigh_parts(sums_LN, parts, feedback.weights)
             largest = select_topk_in_rows(sums_LN, self._gather.capacity, scores_LN)
-            messages, sent = self._gather.encode(largest)
+            messages, sent = _encode(self._gather, largest, self._weights_in_parts(largest, parts))
             _add_to_rows(sums_LN, largest.indices_MC, -sent)
             return (yield from rounds.seal_on_host(messages))
 
@@ -356,7 +377,8 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         indices_MC = self._to_indices(chosen.indices_MC, rounds.step)
         values_MC = acc_N[indices_MC].where(chosen.valid_MC, 0.0)
         chosen = SparseRows(indices_MC, values_MC, chosen.valid_MC)
-        messages_MB = _encode_and_subtract(codec, chosen, feedback)
+        messages_MB, sent_MC = codec.encode(chosen)
+        feedback.subtract_sent_rows(chosen, sent_MC)
         received = np.empty(messages_MB.numel(), np.uint8)
         yield from rounds.send(phases[1].ialltoall, codec, messages_MB, received)
 
@@ -404,13 +426,18 @@ def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:
     matrix_LN.view(-1).index_put_((indices.flatten(),), values.flatten(), accumulate=True)
 
 
-def _encode_and_subtract(
-    codec: BatchedSparseCodec, rows: SparseRows, feedback: GpuErrorFeedback
-) -> Tensor:
-    """Return one message per row, and subtract the sent values from the accumulator."""
+def _encode(
+    codec: BatchedSparseCodec, rows: SparseRows, weights_MC: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Return `codec.encode`, but send each value times its weight if there are weights."""
+    if weights_MC is not None:
+        rows = replace(rows, values_MC=rows.values_MC * weights_MC)
     messages_MB, sent_MC = codec.encode(rows)
-    feedback.subtract_sent_rows(rows, sent_MC)
-    return messages_MB
+    return messages_MB, _unweigh(sent_MC, weights_MC)
+
+
+def _unweigh(values: Tensor, weights: Tensor | None) -> Tensor:
+    return values if weights is None else values / weights
 
 
 GPU_COLLECTIVES: dict[type[SparseCollective], type[BatchedSparseCollective]] = {

@@ -12,7 +12,7 @@ import numpy as np
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
-from hpctrain.exchange.topk.gradient_shards import GradientShards
+from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShards
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import AsyncOpHandle
 
@@ -43,12 +43,13 @@ class SparseOrDenseSelector:
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
-        self.counts = TopkCountScheduler(config, shards)
+        self._is_quantized_step = False
+        self.counts = TopkCountScheduler(shards)
         self._fallback: DenseAllreduceFallback | None = None
         """With kind = "auto", finds the buckets for which a dense all-reduce is faster."""
         if not all(self._always_dense):
             self._fallback = config.make_switch(len(self._always_dense), shards.senders.world_comm)
-        self._warmup_steps = config.warmup_steps
+        self._warmup_steps = config.dense_steps or config.warmup_steps
         self._step = 0
         self._step_start = time.perf_counter()
 
@@ -66,11 +67,20 @@ class SparseOrDenseSelector:
         # Only a bucket that is usually sparse, but dense in this step, puts its sum there.
         return self.is_dense != self._always_dense
 
+    def mode(self, bucket: int) -> BucketMode:
+        """Return how this step sums a bucket. Small parameters are never rounded."""
+        if not self.is_dense[bucket]:
+            return "sparse"
+        is_quantized = self._is_quantized_step and not self._always_dense[bucket]
+        return "quantized" if is_quantized else "dense"
+
     def choose_k_and_modes(self, step: int) -> None:
         """Decide for each bucket whether this step uses top-k, and with which k. Local."""
         self._step = step
-        is_dense_step = self.counts.set_counts_for_step(step)
-        if is_dense_step:
+        config = self._shards.config
+        is_in_start = step < (config.dense_steps or 0)
+        self._is_quantized_step = is_in_start and config.quantizes_dense_steps
+        if is_in_start or self.counts.set_counts_for_step(step):
             self.is_dense = [True] * len(self._always_dense)
         elif self._fallback:
             reasons = zip(self._always_dense, self._fallback.is_dense, strict=True)
@@ -140,23 +150,26 @@ class TopkCountScheduler:
     Only all-reduced values are used, so the result is identical on all ranks.
 
     Args:
-        config: The [exchange] section.
-        shards: All gradient shards.
+        shards: All gradient shards, with their settings.
     """
 
-    def __init__(self, config: TopkSettings, shards: GradientShards) -> None:
-        self._config = config
+    def __init__(self, shards: GradientShards) -> None:
         self._shards = shards
         self._warmup = shards.warmup
         self._compute_s: list[float] = []
         self._tuner: DensityTuner | None = None
         # A cost in seconds needs timed steps, so `adopt_proposed_counts` builds that tuner later.
-        if config.tune is not None and config.tune.cost != "seconds":
+        tune = shards.config.tune
+        if tune is not None and tune.cost != "seconds":
             self._tuner = self._build_density_tuner(compute_s=0.0)
         self._is_tuned = False
         """True if the shards' k come from the tuner instead of a fixed density."""
         self._density: float | None = None
         """The density from which the current k were computed; None if they are tuned."""
+
+    @property
+    def _config(self) -> TopkSettings:
+        return self._shards.config
 
     def set_counts_for_step(self, step: int) -> bool:
         """Set how many elements top-k sends from each gradient shard in this step. Local.

@@ -14,6 +14,8 @@ pending, and O(k).
 The two phases are those of SparCML's split all-gather (Renggli et al. 2019, arXiv 1802.08021) and
 of Ok-Topk (Li, Hoefler 2022, arXiv 2201.07598, section 3). Differences: a residual at the owner
 instead of a global threshold, block-cyclic instead of balanced regions, and constant message sizes.
+
+Shapes: M senders, L parts that this rank sums, N elements of a part, K entries, B bytes.
 """
 
 from __future__ import annotations
@@ -24,15 +26,15 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 import torch
 
+from hpctrain.compress.kernel_threads import concatenate_parts
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
-from hpctrain.compress.topk.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-    split_into_slots,
-)
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
+from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
+from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
+from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition, HoldsPartialSums
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, MessageHeaders
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
@@ -42,6 +44,9 @@ class SparseReduceScatter(HoldsPartialSums):
     Each index has an owner, the node or rank that sums its values. An owner forwards only its
     largest sums, and keeps the others in a residual for later steps.
     """
+
+    _results_per_part = 1
+    """The number of consecutive messages in the inbox for each of the M parts."""
 
     def _partition_among_senders(self) -> None:
         self._hold_parts([] if self._rank is None else [self._rank], torch.device("cpu"))
@@ -56,22 +61,11 @@ class SparseReduceScatter(HoldsPartialSums):
         return 2 * k * (size - 1) / size * coding.bytes_per_element()
 
     def set_count(self, k: int) -> None:
-        size = self._size
-        n = self._part_length  # messages are sized for the longest part
-        coding = self._coding
         self._k = k
-        self._k_out = math.ceil(k / size)
-        nbytes = coding.message_nbytes(n, self._k_out)
-        self._received = self._inbox[: size * nbytes]
-        self._results = split_into_slots(self._received, size, n, self._k_out, coding)
-        self._outbox = np.zeros(nbytes, np.uint8)
-        (self._out_slot,) = split_into_slots(self._outbox, 1, n, self._k_out, coding)
-        self._capacity = scatter_capacity(n, size, k)
-        if self._rank is not None:
-            nbytes = size * coding.message_nbytes(n, self._capacity)
-            self._to_owners, self._from_all = np.zeros((2, nbytes), np.uint8)
-            self._send_slots = split_into_slots(self._to_owners, size, n, self._capacity, coding)
-            self._recv_slots = split_into_slots(self._from_all, size, n, self._capacity, coding)
+        n = self._part_length  # messages are sized for the longest part
+        capacity = scatter_capacity(n, self._size, k)
+        self._scatter = make_ragged_codec(n, capacity, self._coding, self._kernel)
+        self._gather = make_ragged_codec(n, math.ceil(k / self._size), self._coding, self._kernel)
 
     def exchange(
         self,
@@ -86,51 +80,129 @@ class SparseReduceScatter(HoldsPartialSums):
 
         Each element goes to its owner, the node or rank that sums that index. Collective.
         """
-        assert self._rank is not None
-        (padded_N,) = self._begin_residual(feedback.decay).numpy()
-        pending_N = padded_N[: self._partition.part_length(self._rank)]
+        headers = MessageHeaders(step, bucket, feedback, wanted)
         yield from feedback.prefetch_topk(self._k)
-        entries = feedback.select_topk(selector, self._k)
-        self._encode_scatter_messages(step, bucket, feedback, entries, wanted)
-        yield phases[0].ialltoall(self._to_owners, self._from_all)
-        received = [slot.decode(step, bucket) for slot in self._recv_slots]
-        all_finite = CombinedHeader.combine([header for header, _, _ in received]).finite
-        sent = NO_ENTRIES
-        if all_finite:
-            for _, positions, values in received:
-                pending_N[positions] += values
-            weights = self._partition.part_weights(self._rank, feedback.weights)
-            sent = selector.select_topk(pending_N, self._k_out, weights=weights)
-            all_finite = sent.finite
-        header = SparseMessageHeader(all_finite, feedback.residual_norm_sq, wanted)
-        written = self._out_slot.encode(step, bucket, sent if all_finite else NO_ENTRIES, header)
-        if all_finite:
-            pending_N[sent.indices_K] -= written
-        yield phases[1].iallgather(self._outbox, self._received)
-        return CombinedHeader.combine([slot.decode_header(step, bucket) for slot in self._results])
+        messages_MB = self._encode_for_owners(feedback, selector, headers)
+        received_MB = np.empty_like(messages_MB)
+        yield phases[0].ialltoall(messages_MB.reshape(-1), received_MB.reshape(-1))
+
+        self._begin_residual(feedback)
+        self._add_messages(received_MB, self._scatter, slice(None), headers)
+        message_1B = self._encode_largest_sums(slice(None), feedback, selector, headers)
+        inbox = self._inbox[: self._size * self._gather.nbytes]
+        yield phases[1].iallgather(message_1B.reshape(-1), inbox)
+        headers.validate(inbox, self._gather.nbytes, self._gather.capacity)
+        return headers.combine(inbox.reshape(self._size, -1))
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        for part, slot in enumerate(self._results):
-            _, positions, values = slot.decode(step, bucket)
-            yield self._partition.local_to_global_indices(part, positions), values
+        shape = (self._size, self._results_per_part, self._gather.nbytes)
+        for messages_MB in self._inbox[: math.prod(shape)].reshape(shape).swapaxes(0, 1):
+            by_part = self._gather.decode(messages_MB)
+            indices_K, values_K = self._partition.join(by_part, self._kernel)
+            if self._value_weights:
+                values_K /= self._value_weights.take(indices_K, self._kernel)
+            yield indices_K, values_K
 
-    def _encode_scatter_messages(
-        self, step: int, bucket: int, feedback: AnyErrorFeedback, picked: SparseEntries, next_k: int
+    def _encode_for_owners(
+        self, feedback: AnyErrorFeedback, selector: TopkSelector, headers: MessageHeaders
+    ) -> np.ndarray:
+        """Return the top k as one message for each owner, and subtract what the messages hold."""
+        entries = feedback.select_topk(selector, self._k)
+        headers.finite = entries.finite
+        if not entries.finite:
+            entries = NO_ENTRIES
+        indices_K, by_part = self._partition.split(entries, self._kernel)
+        if by_part.counts_M.max() > self._scatter.capacity:
+            indices_K, by_part = self._trim_overfull_parts(entries, indices_K, by_part)
+        weights_K = None
+        if self._value_weights:
+            weights_K = self._value_weights.take(indices_K, self._kernel)
+        messages_MB, sent_K = _encode(self._scatter, by_part, weights_K)
+        feedback.subtract_sent_values(indices_K, sent_K)
+        return headers.seal(messages_MB)
+
+    def _trim_overfull_parts(
+        self, entries: SparseEntries, indices_K: np.ndarray, by_part: RaggedEntries
+    ) -> tuple[np.ndarray, RaggedEntries]:
+        """Keep only the largest entries of each part that has more than a message holds."""
+        capacity = self._scatter.capacity
+        edges = by_part.edges
+        is_kept_K = np.ones(len(indices_K), np.bool_)
+        for part in (by_part.counts_M > capacity).nonzero()[0]:
+            own = slice(edges[part], edges[part + 1])
+            places = entries.indices_K.searchsorted(indices_K[own].astype(np.uint32))
+            kept = trim_to_topk(entries.subset(places), capacity)
+            is_kept_K[own] = False
+            is_kept_K[own][indices_K[own].searchsorted(kept.indices_K)] = True
+        counts_M = np.minimum(by_part.counts_M, capacity)
+        trimmed = by_part.positions_K[is_kept_K], by_part.values_K[is_kept_K]
+        return indices_K[is_kept_K], RaggedEntries(counts_M, *trimmed)
+
+    def _add_messages(
+        self, received: np.ndarray, codec: RaggedSparseCodec, rows: slice, headers: MessageHeaders
     ) -> None:
-        """Pack the top-k elements into one message for each node that sums a part of the indices.
+        """Add messages to these rows of the (L, N) residual, equally many to each, in order."""
+        headers.validate(received, codec.nbytes, codec.capacity)
+        summands = codec.decode(received)
+        held = self._list_held(rows)
+        edges = summands.edges[:: len(received) // len(held)]
+        for (part, sums_N), start, stop in zip(held, edges[:-1], edges[1:], strict=True):
+            positions_K = summands.positions_K[start:stop]
+            values_K = summands.values_K[start:stop]
+            with np.errstate(all="ignore"):  # the selection reports inf and NaN
+                if weights := self._partition.part_weights(part, self._value_weights):
+                    values_K /= weights.take(positions_K, self._kernel)
+                SparseVector(len(sums_N), positions_K, values_K, self._kernel).add_to(sums_N)
 
-        The elements that fit in the messages are subtracted from the error-feedback residual.
-        """
-        header = SparseMessageHeader(picked.finite, feedback.residual_norm_sq, next_k)
-        if not picked.finite:
-            picked = NO_ENTRIES
-        order_K, counts_M = self._partition.order_by_part(picked.indices_K)
-        for part, chosen in enumerate(np.split(order_K, counts_M.cumsum()[:-1])):
-            owned = trim_to_topk(picked.subset(chosen), self._capacity)
-            positions_K = self._partition.to_local_indices(owned.indices_K)
-            entries = SparseEntries(positions_K, owned.values_K)
-            written = self._send_slots[part].encode(step, bucket, entries, header)
-            feedback.subtract_sent_values(owned.indices_K, written)
+    def _encode_largest_sums(
+        self,
+        rows: slice,
+        feedback: AnyErrorFeedback,
+        selector: TopkSelector,
+        headers: MessageHeaders,
+    ) -> np.ndarray:
+        """Move the largest sums of each of these rows of the residual to a message."""
+        held = self._list_held(rows)
+        selections = []
+        value_weights = []
+        for part, sums_N in held:
+            weights = self._partition.part_weights(part, feedback.weights)
+            largest = selector.select_topk(sums_N, self._gather.capacity, weights=weights)
+            if not largest.finite:
+                headers.finite = False
+                largest = NO_ENTRIES
+            positions_K = largest.indices_K.astype(np.int64)
+            selections.append((positions_K, largest.values_K))
+            if weights and self._value_weights:
+                value_weights.append(weights.take(positions_K, self._kernel))
+        counts_L = np.array([len(positions_K) for positions_K, _ in selections])
+        by_row = RaggedEntries(counts_L, *concatenate_parts(selections))
+        weights_K = np.concatenate(value_weights) if value_weights else None
+        messages_LB, sent_K = _encode(self._gather, by_row, weights_K)
+
+        edges = by_row.edges
+        for (_, sums_N), start, stop in zip(held, edges[:-1], edges[1:], strict=True):
+            sent = by_row.positions_K[start:stop], sent_K[start:stop]
+            SparseVector(len(sums_N), *sent, self._kernel, is_distinct=True).add_to(sums_N, sign=-1)
+        return headers.seal(messages_LB)
+
+    def _list_held(self, rows: slice) -> list[tuple[int, np.ndarray]]:
+        """Return the number of the part in each of these rows, and its sums without padding."""
+        residual_LN = self._residual_N.numpy().reshape(-1, self._part_length)
+        held = zip(self._held_parts[rows], residual_LN[rows], strict=True)
+        return [(part, sums_N[: self._partition.part_length(part)]) for part, sums_N in held]
+
+
+@np.errstate(all="ignore")  # a message reports a weighted value that has overflowed
+def _encode(
+    codec: RaggedSparseCodec, entries: RaggedEntries, weights_K: np.ndarray | None
+) -> tuple[np.ndarray, np.ndarray]:
+    """Return `codec.encode`, but send each value times its weight if there are weights."""
+    if weights_K is None:
+        return codec.encode(entries)
+    messages_MB, sent_K = codec.encode(entries._replace(values_K=entries.values_K * weights_K))
+    sent_K /= weights_K
+    return messages_MB, sent_K
 
 
 def scatter_capacity(n: int, size: int, k: int) -> int:

@@ -11,6 +11,9 @@ The first three form a task, `_sum_buckets`. It starts during the backward pass,
 needs the whole gradient, and `finish` waits for it. The buckets that start after the backward pass
 share one task and its messages (`BucketBundles`). `apply` runs the last stage.
 
+With Adam on many nodes, `NodeDefaults` chooses the density and the formats, and `DenseStart` takes
+the place of the stages 2 and 3 in the first steps.
+
 With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
 it is one of `gradient_shards.KINDS`. GPUs have their own versions of all of them.
 
@@ -42,15 +45,16 @@ from hpctrain.exchange.topk.adam_bookkeeping import AdamBookkeeping
 from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.cpu_shards import CpuShards
+from hpctrain.exchange.topk.dense_start import DenseStart
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gpu_shards import GpuShards
 from hpctrain.exchange.topk.gradient_route import choose_route
-from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShards, OwnShard
+from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShards, OwnShard
 from hpctrain.exchange.topk.group_routing import GroupRouting
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.exchange.topk.weight_shift import WeightShift
@@ -66,8 +70,6 @@ _NORM_EVERY_STEPS = 10
 """Interval in steps between two residual norms in metrics.jsonl."""
 _XI_NOT_MEASURED = (0.0, 0.0)
 """Stands in for the squared numerator and denominator of xi (`convergence_monitor.py`)."""
-
-_ADAM_RULE_NOTE = "; with the rule for Adam"
 
 
 class TopkExchange(Exchange):
@@ -88,7 +90,7 @@ class TopkExchange(Exchange):
     always_has_residual = True
 
     def __init__(self, config: TopkSettings, context: ExchangeContext) -> None:
-        requested_backend = config.dense_backend
+        self._requested_backend = config.dense_backend
         config = config.for_device(on_cpu=context.on_host)
         flat = context.flat
         if flat.grads_P.dtype != torch.float32:
@@ -123,10 +125,9 @@ class TopkExchange(Exchange):
         shards = chain.from_iterable(self._shards.by_bucket)
         self.selects = any(shard.sparse for shard in shards)
         """False if every step is dense, as on a single node."""
-        self._selector = self._shards.selector
-        self.kernel = self._selector.kernel
+        self.kernel = self._shards.selector.kernel
 
-        is_builtin = KINDS[self._shards.kind] in GPU_COLLECTIVES
+        is_builtin = self._shards.is_builtin
         self.route = choose_route(
             config, context, self._senders, selects=self.selects, is_builtin=is_builtin
         )
@@ -137,7 +138,7 @@ class TopkExchange(Exchange):
         if context.on_host:
             self._writer = CpuUpdateWriter(flat, self.route, self.kernel, self._borrowed)
         else:
-            self._writer = GpuUpdateWriter(flat, self.route, uses_nccl=self._gpu_sums is not None)
+            self._writer = GpuUpdateWriter(flat, self.route, self._gpu_sums)
 
         self._fingerprint: dict[str, Counter] = {
             "gives": self.gives,
@@ -145,6 +146,9 @@ class TopkExchange(Exchange):
         }
         """Counters that identify the settings with which a checkpointed state was saved."""
         self._adam = AdamBookkeeping(flat, context.comm)
+        self._defaults = context.node_defaults or NodeDefaults()
+        self._job_senders = self._senders.count_in_largest_replica(context.scopes, config.scope)
+        self._dense_start: DenseStart | None = None
         self._shift: WeightShift | None = None
         optimizer = context.optimiser
         if self.gives == "update" and isinstance(optimizer, AdamW):
@@ -162,8 +166,7 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: tuple[int, Mapping[str, Counter]] | None = None
         """The step number and the bucket policy's counters that `roll_back_residual` restores."""
-        selects_on_cpu = self._senders.count > 1 and context.on_host
-        self.algorithm = self._describe_algorithm(requested_backend, selects_on_cpu=selects_on_cpu)
+        self._use_chosen_settings()
 
     def _make_node_sum(self, context: ExchangeContext) -> NodeSum:
         """Connect the backend that sums inside a node. Collective."""
@@ -234,10 +237,22 @@ class TopkExchange(Exchange):
 
     def enable_adam_rule(self, positions: Collection[int]) -> None:
         without_adam = self._adam.enable(self._config, positions)
+        self.parameter_without_adam = without_adam if self.selects else ""
+        if self._adam.rule and self._shards.is_builtin:
+            self._defaults.choose(self._config, self._job_senders)
+        self._use_chosen_settings()
+
+    def _use_chosen_settings(self) -> None:
+        """Adapt all stages to the rule for Adam and to the run's `NodeDefaults`. Local."""
         self.adam_rule = self._adam.rule
-        if self.selects:
-            self.parameter_without_adam = without_adam
-            self.algorithm += _ADAM_RULE_NOTE if self.adam_rule else ""
+        self._chosen = self._defaults.chosen
+        """The choice that is in effect."""
+        config = self._defaults.apply_to(self._config)
+        self._adam.use_settings(config)
+        if self._shards.is_builtin:
+            self._shards.use_settings(config, self._adam.weights)
+            self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
+        self.algorithm = self._describe_algorithm()
 
     def shift_parameters(self) -> None:
         if self._shift:
@@ -254,6 +269,8 @@ class TopkExchange(Exchange):
         """
         # If the result is a gradient, the optimizer applies the learning rate afterward.
         self._lr = lr if self.gives == "update" else 1.0
+        if self._chosen is not self._defaults.chosen:  # a script has revealed its length
+            self._use_chosen_settings()
         self._policy.choose_k_and_modes(self._step)
         self._pipeline.sequential = self._policy.is_timing_buckets
         self._bundles.begin_step(self._policy.is_dense, is_timed=self._pipeline.sequential)
@@ -301,12 +318,13 @@ class TopkExchange(Exchange):
         if keep:
             self._commit_residuals(unused)
             self._shards.increment_adam_step_counts(unreached)
-            buckets = zip(self._buckets, self._shards.by_bucket, self._policy.is_dense, strict=True)
+            modes = [self._policy.mode(bucket.index) for bucket in self._buckets]
+            buckets = zip(self._buckets, self._shards.by_bucket, modes, strict=True)
             apply_s = self._writer.write_step(buckets, self._step, self._lr, unused)
             if self.adam_rule:
                 densities = self._policy.densities(self._buckets) if self.selects else {}
                 self._adam.record_step(self._step, self.summed_gradient, densities)
-            self._record_metrics()
+            self._record_metrics(modes)
             self._policy.retune_k_and_modes(
                 proposed_k=self._stats.proposed_k,
                 exposed_s=self._exposed_s,
@@ -319,6 +337,7 @@ class TopkExchange(Exchange):
             # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
         self._borrowed.clear()
+        self._defaults.has_begun = True
         self._step += 1
         return unreached
 
@@ -384,7 +403,7 @@ class TopkExchange(Exchange):
         step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
         adam = self._adam.state()
-        counters |= adam.counters | self._routing.counters
+        counters |= adam.counters | self._defaults.counters | self._routing.counters
         return State(pack_state(self._shards) | adam.tensors, counters)
 
     def load_state(self, state: State) -> None:
@@ -413,11 +432,12 @@ class TopkExchange(Exchange):
         self.drop_residual_snapshot()
         self._step = int(state.counters["step"] or 0)
         unpack_state(self._shards, state, norm_tracked=_step_tracks_norm(self._step - 1))
-        self._policy.restore_k_and_modes(state.counters)
+        self._defaults.load_counters(state.counters)
+        self._adam.keep_rule_of(state)
+        if self._chosen is not self._defaults.chosen or self.adam_rule is not self._adam.rule:
+            self._use_chosen_settings()
         self._adam.load_state(state)
-        self.adam_rule = self._adam.rule
-        if not self.adam_rule:
-            self.algorithm = self.algorithm.removesuffix(_ADAM_RULE_NOTE)
+        self._policy.restore_k_and_modes(state.counters)
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients."""
@@ -433,7 +453,7 @@ class TopkExchange(Exchange):
         if self._clips:
             # The clipping factor depends on the buckets that are still to come.
             self._deferred.append(bucket)
-        elif self._gpu_sums and self._policy.is_dense[bucket] and not is_timed:
+        elif self._gpu_sums and self._policy.mode(bucket) == "dense" and not is_timed:
             self._start_dense_gpu_bucket(self._gpu_sums, bucket)
         else:
             self._pipeline.start(bucket, self._sum_buckets([bucket]))
@@ -480,8 +500,11 @@ class TopkExchange(Exchange):
             own = self._shards.own.get(bucket)  # None if this node has more ranks than shards
             if own:
                 self._begin_selection(bucket, own, lr)
-            if self._gpu_sums and self._policy.is_dense[bucket]:
+            mode = self._policy.mode(bucket)
+            if self._gpu_sums and mode == "dense":
                 tasks.append(self._all_reduce_on_gpu(self._gpu_sums, bucket))
+            elif own and mode == "quantized":
+                tasks.append(self._all_reduce_quantized(bucket, own))
             elif own:
                 tasks.append(self._exchange_shard(bucket, own))
         yield from run_together(tasks, tag=buckets[0])
@@ -502,6 +525,16 @@ class TopkExchange(Exchange):
         if shards.own:
             header = CombinedHeader(finite=math.isfinite(total.wait_and_get_tensor()))
             shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
+
+    def _all_reduce_quantized(self, bucket: int, own: OwnShard) -> BucketTask:
+        """Sum this rank's whole shard of a bucket over the senders in 4 bits. Collective."""
+        if self._dense_start is None:  # a run that resumes after its start loads no codec
+            arguments = self._senders, self._routing.leaders, self._flat.grads_P
+            self._dense_start = DenseStart(*arguments, self._config.kernel)
+        acc_N = own.feedback.device_accumulator()
+        finite = yield from self._dense_start.allreduce(acc_N, self._shards.dense_sum(own.shard))
+        header = CombinedHeader(finite, residual_sq=math.nan)  # no message carries the norms
+        self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
 
     def _begin_selection(self, bucket: int, own: OwnShard, lr: float) -> None:
         """Begin the step of this rank's error feedback for a bucket. Local."""
@@ -540,7 +573,7 @@ class TopkExchange(Exchange):
             return
 
         step = self._step
-        selector = self._selector
+        selector = self._shards.selector
         proposed_k = 0
         if self._config.tune:
             proposed_k = yield from self._policy.counts.propose_topk_count(feedback)
@@ -560,7 +593,7 @@ class TopkExchange(Exchange):
         """Store the new residuals, except in the `unused` slices of the flat vector. Local."""
         for bucket, (shard, feedback) in self._shards.own.items():
             frozen = shard.layout.to_shard_relative_slices(unused)
-            feedback.commit_step(sent_all=self._policy.is_dense[bucket], frozen=frozen)
+            feedback.commit_step(sent_all=self._policy.mode(bucket) == "dense", frozen=frozen)
             if frozen and shard.sparse is not None:
                 shard.sparse.revert_step(frozen)
 
@@ -574,25 +607,27 @@ class TopkExchange(Exchange):
                 shard.sparse.revert_step(None)
         self._adam.discard_step()
 
-    def _record_metrics(self) -> None:
-        self._metrics = self._shards.topk_metrics(self._policy.is_dense, self._stats)
+    def _record_metrics(self, modes: Sequence[BucketMode]) -> None:
+        self._metrics = self._shards.topk_metrics(modes, self._stats)
         self._metrics |= self._policy.timing_overhead_metrics()
         self._metrics |= self._node_sum.metrics_to_log()
 
-    def _describe_algorithm(self, requested_backend: str, *, selects_on_cpu: bool) -> str:
+    def _describe_algorithm(self) -> str:
         """Describe the collective, the selection and the dense sums in one log line. Local."""
         text = self._shards.describe_algorithm(uses_nccl=self._gpu_sums is not None)
-        if selects_on_cpu:
-            text += f", selected with {self._selector.kernel}"
+        if self._senders.count > 1 and isinstance(self._shards, CpuShards):
+            text += f", selected with {self.kernel}"
         elif self._senders.count > 1:
             where = "by NCCL" if self._gpu_sums else "on the host"
             text += f"; dense sums {where}"
         if self._node_sum.description:
             text += f"; inside a node {self._node_sum.description}"
-        if self._config.dense_backend != requested_backend:
+        if self._config.dense_backend != self._requested_backend:
             text += " (top-k does not use Horovod on GPUs)"
         if self._routing.note:
             text += f"; {self._routing.note}"
+        if self.adam_rule and self.selects:
+            text += "; with the rule for Adam"
         return text
 
 

@@ -15,8 +15,9 @@ from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange.buckets import GradientBucket
+from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums
 from hpctrain.exchange.topk.gradient_route import GradientRoute
-from hpctrain.exchange.topk.gradient_shards import GradientShard
+from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShard
 from hpctrain.exchange.topk.sparse_collectives_batched import BatchedSparseCollective
 from hpctrain.params.flat import FlatModel
 
@@ -47,15 +48,17 @@ class UpdateWriter(ABC):
 
     def write_step(
         self,
-        buckets: Iterable[tuple[GradientBucket, _Shards, bool]],
+        buckets: Iterable[tuple[GradientBucket, _Shards, BucketMode]],
         step: int,
         lr: float,
         unused: Sequence[slice],
     ) -> list[float]:
-        """Write a step's sums, and return the seconds that each bucket took. Local.
+        """Write a step's sums, and return the seconds that each bucket took.
+
+        Collective over a node's GPUs in a quantized step, and otherwise local.
 
         Args:
-            buckets: Each bucket, its shards, and True if it was all-reduced densely.
+            buckets: Each bucket, its shards, and how it was summed.
             step: The step number.
             lr: The learning rate, for the weight decay.
             unused: The slices of the flat vector whose parameters got no gradient.
@@ -68,10 +71,12 @@ class UpdateWriter(ABC):
                 if parameter.dim() >= 2:  # biases and normalization weights do not decay
                     parameter.mul_(1.0 - lr * self.weight_decay)
         seconds = []
-        for bucket, shards, is_dense in buckets:
+        for bucket, shards, mode in buckets:
             began = time.perf_counter()
-            if is_dense:
+            if mode == "dense":
                 self.write_dense(bucket, shards)
+            elif mode == "quantized":
+                self.write_quantized(bucket, shards)
             else:
                 self.write_sparse(bucket, shards, step)
             seconds.append(time.perf_counter() - began)
@@ -95,6 +100,10 @@ class UpdateWriter(ABC):
                 part_N.sub_(sum_N)
             else:
                 part_N.copy_(sum_N)
+
+    def write_quantized(self, bucket: GradientBucket, shards: _Shards) -> None:
+        """Make the sums that lie in `GradientShards.dense_sum` a bucket's gradient."""
+        self.write_dense(bucket, shards)
 
     @abstractmethod
     def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
@@ -144,10 +153,11 @@ class CpuUpdateWriter(UpdateWriter):
             return
         total = received.coalesce()
         density = sum(shard.k for shard in shards) / total.n
+        keeps_entries = not self._writes_gradient or density <= _MAX_SPARSE_DENSITY
         for position in bucket.parameters:
             region = self._flat.slices[position]
             part = total.narrow(region.start - bucket.start, region.stop - bucket.start)
-            if not self._writes_gradient or density <= _MAX_SPARSE_DENSITY:
+            if keeps_entries:
                 self._sparse_sums[position] = part
             if self._writes_gradient:
                 part.add_to(self._dense_gradient(position).zero_().numpy())
@@ -184,21 +194,25 @@ class CpuUpdateWriter(UpdateWriter):
 class GpuUpdateWriter(UpdateWriter):
     """Applies the sum on a GPU without waiting for it.
 
-    With `uses_nccl`, the all-reduce of a dense bucket has left its sum in the gradient.
+    With the `sums` of NCCL, the all-reduce of a dense bucket has left its sum in the gradient.
     """
 
-    def __init__(self, flat: FlatModel, route: GradientRoute, *, uses_nccl: bool) -> None:
+    def __init__(self, flat: FlatModel, route: GradientRoute, sums: GpuDenseSums | None) -> None:
         super().__init__(flat, route)
-        self._uses_nccl = uses_nccl
+        self._sums = sums
         self._pending: list[tuple[np.ndarray, np.ndarray]] = []
         """The (indices, values) pairs of a user's collective, which works on the host."""
 
     def write_dense(self, bucket: GradientBucket, shards: _Shards) -> None:
-        if not self._uses_nccl:
+        if not self._sums:
             super().write_dense(bucket, shards)
         elif self._subtracts:
             region = slice(bucket.start, bucket.stop)
             self._vector_P[region].sub_(self._flat.grads_P[region])
+
+    def write_quantized(self, bucket: GradientBucket, shards: _Shards) -> None:
+        if self._sums:  # each rank has its own shard's sum in the gradient
+            self._sums.all_gather_in_node(self._vector_P[bucket.start : bucket.stop])
 
     def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
         if not self._subtracts:

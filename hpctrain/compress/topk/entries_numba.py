@@ -1,0 +1,96 @@
+"""numba kernels that sort sparse entries by their owners and back, and look up their weights.
+
+They serve `BlockCyclicPartition` and `SelectionWeights`, which have the same operations in NumPy.
+A block has 2^bits elements, and block b belongs to part b modulo the number of parts.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numba import int64, types, uint64
+
+from hpctrain.compress.kernel_cache import kernel
+from hpctrain.compress.topk.select_numba import FLOATS, INDICES, INTEGERS
+
+
+@kernel(types.Tuple((INTEGERS, INTEGERS, INTEGERS, FLOATS))(INDICES, FLOATS, int64, int64, int64))
+def split_by_part(indices_K, values_K, n, bits, parts):  # type: ignore[no-untyped-def]
+    """Sort ascending entries by part. Return (M,) counts, and the indices, positions and values."""
+    n_blocks = ((n - 1) >> bits) + 1
+    ends = np.zeros(n_blocks, np.int64)  # 0 for an empty block
+    for entry in range(len(indices_K)):
+        if indices_K[entry] >= n:
+            raise IndexError("an index of a sparse message lies outside the vector")
+        ends[indices_K[entry] >> bits] = entry + 1
+    starts = np.zeros(n_blocks, np.int64)
+    for block in range(1, n_blocks):
+        starts[block] = max(starts[block - 1], ends[block - 1])
+
+    counts_M = np.zeros(parts, np.int64)
+    sorted_indices = np.empty(len(indices_K), np.int64)
+    positions = np.empty(len(indices_K), np.int64)
+    sorted_values = np.empty(len(indices_K), np.float32)
+    place = uint64(0)
+    for part in range(parts):
+        for cycle, block in enumerate(range(part, n_blocks, parts)):
+            skipped = (block - cycle) << bits  # the elements of other parts before this block
+            for entry in range(uint64(starts[block]), uint64(ends[block])):
+                sorted_indices[place] = indices_K[entry]
+                positions[place] = indices_K[entry] - skipped
+                sorted_values[place] = values_K[entry]
+                place += uint64(1)
+            counts_M[part] += max(ends[block] - starts[block], 0)
+    return counts_M, sorted_indices, positions, sorted_values
+
+
+@kernel(types.Tuple((INTEGERS, FLOATS))(INTEGERS, INTEGERS, FLOATS, int64, int64))
+def join_parts(edges, positions_K, values_K, n, bits):  # type: ignore[no-untyped-def]
+    """Return the ascending indices, and the values, of the entries [edges[m], edges[m + 1])."""
+    parts = len(edges) - 1
+    cursors_M = edges[:-1].astype(np.uint64)
+    indices = np.empty(edges[-1] - edges[0], np.int64)
+    sorted_values = np.empty(len(indices), np.float32)
+    place = uint64(0)
+    for cycle in range(((n - 1) >> bits) // parts + 1):
+        for part in range(parts):
+            skipped = (cycle * (parts - 1) + part) << bits
+            entry = cursors_M[part]
+            while entry < uint64(edges[part + 1]) and positions_K[entry] >> bits == cycle:
+                indices[place] = positions_K[entry] + skipped
+                sorted_values[place] = values_K[entry]
+                place += uint64(1)
+                entry += uint64(1)
+            cursors_M[part] = entry
+    if place < uint64(len(indices)):
+        raise IndexError("the indices of a sparse message do not ascend within the vector")
+    return indices, sorted_values
+
+
+@kernel(FLOATS(FLOATS, int64[:, ::1], INTEGERS, int64))
+def take_weights(factors_F, matrices_4M, indices_K, offset):  # type: ignore[no-untyped-def]
+    """Return the weights of the elements `offset` + `indices_K` of the flat vector.
+
+    It finds a row again only when an index leaves it, so ascending indices are fastest.
+    """
+    starts_M, firsts_M, heights_M, widths_M = matrices_4M
+    weights_K = np.empty(len(indices_K), np.float32)
+    matrix = 0
+    entry = uint64(0)
+    while entry < uint64(len(indices_K)):
+        index = indices_K[entry] + offset
+        if not 0 <= index - starts_M[matrix] < heights_M[matrix] * widths_M[matrix]:
+            matrix = max(np.searchsorted(starts_M, index, side="right") - 1, 0)
+        width = widths_M[matrix]
+        row = uint64(index - starts_M[matrix]) // uint64(width)
+        if row >= uint64(heights_M[matrix]):
+            raise IndexError("an index of a sparse message lies outside the vector")
+        row_factor = factors_F[uint64(firsts_M[matrix]) + row]
+        row_start = starts_M[matrix] + int64(row) * width - offset
+        first_column = uint64(firsts_M[matrix] + heights_M[matrix])
+        while entry < uint64(len(indices_K)):
+            column = uint64(indices_K[entry] - row_start)
+            if column >= uint64(width):
+                break
+            weights_K[entry] = row_factor * factors_F[first_column + column]
+            entry += uint64(1)
+    return weights_K

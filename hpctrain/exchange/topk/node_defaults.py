@@ -1,0 +1,113 @@
+"""The settings that top-k with Adam chooses for the number of nodes, unless the user has set them.
+
+With a fixed global batch, a node's gradient becomes mostly noise as nodes are added. Its largest
+elements then say little about the sum, and the signal waits in two or three residuals in a row. The
+first steps suffer most from that delay. So a run on more than two nodes sends more elements, in
+cheaper formats, and begins with dense steps (`dense_start.py`).
+
+docs/benchmarks/slow-networks.md has the measurements. This module does not import torch.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from hpctrain.exchange.config import ExchangeSettings, TopkSettings
+
+_Config = TypeVar("_Config", bound="ExchangeSettings")
+
+_MIN_SENDERS = 3
+_PERCENT_PER_SENDER = 1
+_MAX_PERCENT = 5
+_COMPACT_FORMATS = {"index": "elias_fano", "values": "log4"}
+_USUAL_DENSE_STEPS = 30
+_WARMUPS_PER_START = 4 / 3
+"""The start outlasts the learning rate's warm-up by a third, since its peak is most sensitive."""
+_MAX_DENSE_SHARE = 0.1
+_KEYS = ("density", "index", "values", "dense_steps")
+_COUNTER_PREFIX = "chosen_"
+
+
+def choose_density(n_senders: int) -> float:
+    """Return the density for Adam on this many selecting nodes, if there are more than two."""
+    return min(_PERCENT_PER_SENDER * n_senders, _MAX_PERCENT) / 100
+
+
+def choose_dense_steps(total_steps: float = math.inf, lr_warmup_steps: float = 0.0) -> int:
+    """Return the length of the dense start, for a run whose length and warm-up may be unknown."""
+    wanted = max(_USUAL_DENSE_STEPS, _WARMUPS_PER_START * lr_warmup_steps)
+    return round(min(wanted, _MAX_DENSE_SHARE * total_steps))
+
+
+class NodeDefaults:
+    """The keys that top-k has chosen for one run. It outlives a rebuilt exchange.
+
+    A run chooses once, and a checkpoint stores the choice. All methods are local, and all ranks of
+    the job must give them equal arguments.
+
+    Attributes:
+        chosen: The values by key; empty if the run keeps the keys' own defaults, and None before
+            the choice. A change replaces the mapping.
+        has_begun: True once the run has exchanged a gradient, which fixes the dense start.
+    """
+
+    def __init__(self, chosen: Mapping[str, Any] | None = None) -> None:
+        self.chosen = chosen
+        self.has_begun = False
+        self._dense_steps = choose_dense_steps()
+
+    @classmethod
+    def from_saved_config(cls, saved: ExchangeSettings) -> NodeDefaults:
+        """Return the choice that a run has written into its own configuration file."""
+        if getattr(saved, "dense_steps", None) is None:
+            return cls({})
+        return cls({key: getattr(saved, key) for key in _KEYS})
+
+    def choose(self, config: TopkSettings, n_senders: int) -> None:
+        """Make the choice for a run that has the rule for Adam, unless it has been made."""
+        if self.chosen is not None:
+            return
+        named = config.model_fields_set
+        formats = _COMPACT_FORMATS.items()
+        names_other_format = any(key in named and getattr(config, key) != v for key, v in formats)
+        is_set_by_user = names_other_format or bool(named & {"density", "warmup_steps"})
+        self.chosen = {}
+        if config.takes_node_defaults and n_senders >= _MIN_SENDERS and not is_set_by_user:
+            amounts = {"density": choose_density(n_senders), "dense_steps": self._dense_steps}
+            self.chosen = amounts | _COMPACT_FORMATS
+
+    def fit_to_run(self, total_steps: float, lr_warmup_steps: float = 0.0) -> None:
+        """Fit the dense start to the run's length and warm-up, unless the run has begun."""
+        if self.has_begun:
+            return
+        self._dense_steps = choose_dense_steps(total_steps, lr_warmup_steps)
+        if self.chosen:
+            self.chosen = {**self.chosen, "dense_steps": self._dense_steps}
+
+    def apply_to(self, config: _Config) -> _Config:
+        """Return an exchange's settings with the chosen value of each key that is not set."""
+        if not (self.chosen and getattr(config, "takes_node_defaults", False)):
+            return config
+        unset = {k: v for k, v in self.chosen.items() if k not in config.model_fields_set}
+        return config.model_copy(update=unset)
+
+    @property
+    def counters(self) -> dict[str, Any]:
+        """The entries that a checkpoint stores, and that `load_counters` reads."""
+        return {_COUNTER_PREFIX + key: value for key, value in (self.chosen or {}).items()}
+
+    def load_counters(self, counters: Mapping[str, Any]) -> None:
+        """Take the choice from an exchange's checkpoint. Runs up to release 0.10.0 have none."""
+        stored = [key for key in _KEYS if _COUNTER_PREFIX + key in counters]
+        chosen = {key: counters[_COUNTER_PREFIX + key] for key in stored}
+        if chosen != self.chosen:
+            self.chosen = chosen
+        self.has_begun |= bool(counters.get("step"))
+
+
+def with_largest_defaults(config: TopkSettings) -> TopkSettings:
+    """Return the settings with the longest messages that any run may have chosen."""
+    return NodeDefaults({"density": _MAX_PERCENT / 100, **_COMPACT_FORMATS}).apply_to(config)
