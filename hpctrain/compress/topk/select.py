@@ -120,12 +120,12 @@ class TopkSelector:
         hits = expected_hits + margin
         threshold = _estimate_topk_threshold(magnitudes, hits)
 
-        candidates = self._find_above_threshold(x_N, threshold, weights, terms)
+        candidates = self._find_above_threshold(x_N, threshold, weights, terms, k)
         while len(candidates.indices_K) < k and threshold > 0.0:
             # The threshold was too high. `x_N` is complete by now, and must not be computed again.
             hits *= 2.0
             threshold = _estimate_topk_threshold(magnitudes, hits)
-            candidates = self._find_above_threshold(x_N, threshold, weights)
+            candidates = self._find_above_threshold(x_N, threshold, weights, k=k)
         return self._trim(candidates, k) if candidates.finite else candidates
 
     def accumulate(self, x_N: np.ndarray, terms: AccumulatorTerms) -> bool:
@@ -159,19 +159,25 @@ class TopkSelector:
         threshold: float,
         weights: SelectionWeights | None = None,
         terms: AccumulatorTerms | None = None,
+        k: int = 0,
     ) -> SparseEntries:
-        """Return the elements whose weighted magnitude exceeds `threshold`, and any inf or NaN."""
+        """Return the elements whose weighted magnitude exceeds `threshold`, and any inf or NaN.
+
+        `k` is about their number. It affects only the speed.
+        """
         n = len(x_N)
         if not n:
             return NO_ENTRIES
         # The numba kernel computes all terms as it scans, except for AdamW's second moment.
         is_fused = self.kernel == "numba" and not (terms and terms.second_moment)
-        scan: Callable[[int, int], list[tuple[np.ndarray, np.ndarray, np.ndarray]]]
+        scan: Callable[[int, int], list[tuple[np.ndarray, ...]]]
         if self.kernel == "numba":
             from hpctrain.compress.topk.select_numba import add_and_find_above
 
             fused_terms = terms if is_fused else None
-            scan = functools.partial(add_and_find_above, x_N, fused_terms, weights, threshold)
+            scan = functools.partial(
+                add_and_find_above, x_N, fused_terms, weights, threshold, density=k / n
+            )
         else:
             weights_N = weights.to_tensor().numpy() if weights else None
             scan = functools.partial(self._scan_with_numpy, x_N, weights_N, threshold)
@@ -194,7 +200,7 @@ class TopkSelector:
 
     def _scan_with_numpy(
         self, x_N: np.ndarray, weights_N: np.ndarray | None, threshold: float, start: int, stop: int
-    ) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
+    ) -> list[tuple[np.ndarray, ...]]:
         """Return the indices, values and weighted values of the candidates in one block."""
         block_B = x_N[start:stop]
         scores_B = block_B if weights_N is None else block_B * weights_N[start:stop]
@@ -233,13 +239,18 @@ def trim_to_topk(entries: SparseEntries, k: int) -> SparseEntries:
     if len(entries.indices_K) <= k:
         return entries
     magnitudes = np.abs(entries.values_K if entries.scores_K is None else entries.scores_K)
-    cutoff = np.partition(magnitudes, -k)[-k] if k else np.inf
-    keep = magnitudes > cutoff
-    (ties,) = np.nonzero(magnitudes == cutoff)
-    n_missing = k - np.count_nonzero(keep)
-    keep[ties[:n_missing]] = True
-    (positions,) = np.nonzero(keep)
+    (positions,) = np.nonzero(mark_topk(magnitudes, k))
     return entries.subset(positions)
+
+
+def mark_topk(magnitudes_K: np.ndarray, k: int) -> np.ndarray:
+    """Return a (K,) mask of the k < K largest magnitudes; ties go to the first ones."""
+    cutoff = np.partition(magnitudes_K, -k)[-k] if k else np.inf
+    is_kept_K: np.ndarray = magnitudes_K > cutoff
+    (ties,) = np.nonzero(magnitudes_K == cutoff)
+    n_missing = k - np.count_nonzero(is_kept_K)
+    is_kept_K[ties[:n_missing]] = True
+    return is_kept_K
 
 
 class NumpyThresholdScan:

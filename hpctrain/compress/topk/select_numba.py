@@ -103,17 +103,18 @@ def magnitude_bits(value):  # type: ignore[no-untyped-def]
 
 
 @inlined
-def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-untyped-def]
+def find_above(x_N, start, stop, limit, indices, count, usual_hits=3):  # type: ignore[no-untyped-def]
     """Append the indices in [start, stop) whose magnitude bits exceed `limit`; return the count.
 
-    `indices` holds `count` entries, and has room for stop - start + 1 more.
+    `indices` holds `count` entries, and has room for stop - start + 1 more. Few words should have
+    more than `usual_hits`.
     """
     end = uint64(count)
     tail = stop - (stop - start) % WORD
     for first in range(start, tail, WORD):
         mask = _mask_above(x_N, first, limit)
-        # Write three indices, but advance only on a hit: cheaper than a mispredicted branch.
-        for _ in range(3):
+        # Write some indices, but advance only on a hit: cheaper than a mispredicted branch.
+        for _ in range(usual_hits):
             indices[end] = first + trailing_zeros(mask)
             end += uint64(mask != 0)
             mask &= mask - uint64(1)  # clears the lowest set bit
@@ -130,6 +131,7 @@ def find_above(x_N, start, stop, limit, indices, count):  # type: ignore[no-unty
 _NUMBERS = types.UniTuple(float32, 7)
 _TERMS = types.Tuple((FLOATS, int64, int64[::1], types.UniTuple(FLOATS, 4), _NUMBERS))
 _WEIGHTS = types.Tuple((FLOATS, int64[:, ::1], int64, int64, int64))
+_SEARCH = types.Tuple((float32, int64))
 _FOUND = types.Tuple((INDICES, FLOATS, FLOATS))
 # The kernel has one signature, so empty arrays stand for absent terms and weights.
 _NO_FLOATS = np.empty(0, np.float32)
@@ -184,20 +186,22 @@ def _accumulate_tile(x_N, terms, first, length, tile_T):  # type: ignore[no-unty
 
 
 @kernel(
-    types.UniTuple(int64, 2)(FLOATS, _TERMS, _WEIGHTS, float32, int64, int64, FLOATS, _FOUND),
+    types.UniTuple(int64, 2)(
+        FLOATS, _TERMS, _WEIGHTS, _SEARCH, int64, int64, FLOATS, _FOUND, int64
+    ),
     allocates=False,
 )
-def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  # type: ignore[no-untyped-def]
+def _add_and_scan(x_N, terms, weights, search, start, stop, tile_T, found, count):  # type: ignore[no-untyped-def]
     """Run `add_and_find_above`, which has checked the lengths, until `found` is full.
 
-    Returns the number of entries written, and the index of the first element not yet processed.
+    `found` holds `count` entries. Returns their new number, and the first element not processed.
     """
     factors_F, matrices_4M, offset, block, stride = weights
     indices, values, scores = found
+    threshold, usual_hits = search
     limit = magnitude_bits(threshold)
     # With weights, each tile's weighted values are searched; without, the vector itself.
     ranked = tile_T if len(factors_F) else x_N
-    count = 0
     matrix = 0
     row = 0
     column = 0
@@ -229,7 +233,7 @@ def _add_and_scan(x_N, terms, weights, threshold, start, stop, tile_T, found):  
 
         # Where the tile begins in `ranked`.
         place = 0 if len(factors_F) else start
-        n_found = find_above(ranked, place, place + length, limit, indices, count)
+        n_found = find_above(ranked, place, place + length, limit, indices, count, usual_hits)
         for i in range(uint64(count), uint64(n_found)):
             scores[i] = ranked[indices[i]]
             indices[i] += start - place
@@ -266,8 +270,11 @@ def add_and_find_above(
     threshold: float,
     start: int,
     stop: int,
-) -> list[tuple[np.ndarray, np.ndarray, np.ndarray]]:
+    density: float = 0.0,
+) -> list[tuple[np.ndarray, ...]]:
     """Set x to the sum of `terms`, if there are any, in [start, stop), and search it.
+
+    `density` is the share of the elements that will probably be found. It affects only the speed.
 
     Returns:
         The elements whose weighted magnitude exceeds `threshold`, and inf and NaN, as consecutive
@@ -296,21 +303,27 @@ def add_and_find_above(
             f"their lengths are {sorted(lengths)}"
         )
 
-    pieces = []
     tile_T = np.empty(_TILE, np.float32)
+    search = np.float32(threshold), min(2 + round(1.5 * WORD * density), 8)
+    capacity = int((stop - start) * min(1.25 * density + 1 / 256, 1.0)) + 2 * _TILE
+    pieces = []
+    found = _allocate_found(capacity)
+    count = 0
     for part_stop, summands in terms_by_stop.items():
         end = min(part_stop, stop)
-        # If more than one element in 32 is found, the kernel stops and continues with new buffers.
-        capacity = (end - start) // 32 + 2 * _TILE
         while start < end:
-            indices = np.empty(capacity, np.uint32)
-            values, scores = np.empty((2, capacity), np.float32)
-            found = indices, values, scores
             count, start = _add_and_scan(
-                x_N, summands, factors, threshold, start, end, tile_T, found
+                x_N, summands, factors, search, start, end, tile_T, found, count
             )
-            pieces.append((indices[:count], values[:count], scores[:count]))
-    return pieces
+            if start < end:  # the buffers are full, so the kernel continues with new ones
+                pieces.append(tuple(array[:count] for array in found))
+                found = _allocate_found(capacity)
+                count = 0
+    return [*pieces, tuple(array[:count] for array in found)]
+
+
+def _allocate_found(capacity: int) -> tuple[np.ndarray, ...]:
+    return np.empty(capacity, np.uint32), *np.empty((2, capacity), np.float32)
 
 
 def _list_vectors(terms: AccumulatorTerms) -> tuple[np.ndarray, ...]:

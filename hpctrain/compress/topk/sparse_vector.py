@@ -76,7 +76,9 @@ class SparseVector:
         if len(self.indices_K) and self.indices_K.view(np.uint64).max() >= self.n:
             raise IndexError("an index of a sparse message lies outside the vector")
         # The messages of the built-in collectives ascend, so there is at most one run for each.
-        descents = np.flatnonzero(self.indices_K[1:] < self.indices_K[:-1]) + 1
+        descents = np.flatnonzero(self.indices_K[1:] <= self.indices_K[:-1]) + 1
+        if not len(descents) and self.values_K.all():
+            return self
         edges = np.concatenate([[0], descents, [len(self.indices_K)]])
         merge = partial(merge_runs, self.indices_K, self.values_K, edges)
         parts = map_over_ranges(merge, self.n, self._cost_per_element)

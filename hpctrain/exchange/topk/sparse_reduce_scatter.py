@@ -28,7 +28,8 @@ import torch
 
 from hpctrain.compress.kernel_threads import concatenate_parts
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector, trim_to_topk
+from hpctrain.compress.topk.select import NO_ENTRIES, TopkSelector, mark_topk
+from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
@@ -113,7 +114,7 @@ class SparseReduceScatter(HoldsPartialSums):
             entries = NO_ENTRIES
         indices_K, by_part = self._partition.split(entries, self._kernel)
         if by_part.counts_M.max() > self._scatter.capacity:
-            indices_K, by_part = self._trim_overfull_parts(entries, indices_K, by_part)
+            indices_K, by_part = self._trim_overfull_parts(indices_K, by_part, feedback.weights)
         weights_K = None
         if self._value_weights:
             weights_K = self._value_weights.take(indices_K, self._kernel)
@@ -121,8 +122,9 @@ class SparseReduceScatter(HoldsPartialSums):
         feedback.subtract_sent_values(indices_K, sent_K)
         return headers.seal(messages_MB)
 
+    @np.errstate(over="ignore")
     def _trim_overfull_parts(
-        self, entries: SparseEntries, indices_K: np.ndarray, by_part: RaggedEntries
+        self, indices_K: np.ndarray, by_part: RaggedEntries, weights: SelectionWeights | None
     ) -> tuple[np.ndarray, RaggedEntries]:
         """Keep only the largest entries of each part that has more than a message holds."""
         capacity = self._scatter.capacity
@@ -130,10 +132,10 @@ class SparseReduceScatter(HoldsPartialSums):
         is_kept_K = np.ones(len(indices_K), np.bool_)
         for part in (by_part.counts_M > capacity).nonzero()[0]:
             own = slice(edges[part], edges[part + 1])
-            places = entries.indices_K.searchsorted(indices_K[own].astype(np.uint32))
-            kept = trim_to_topk(entries.subset(places), capacity)
-            is_kept_K[own] = False
-            is_kept_K[own][indices_K[own].searchsorted(kept.indices_K)] = True
+            magnitudes_K = np.abs(by_part.values_K[own])
+            if weights:
+                magnitudes_K *= weights.take(indices_K[own], self._kernel)
+            is_kept_K[own] = mark_topk(magnitudes_K, capacity)
         counts_M = np.minimum(by_part.counts_M, capacity)
         trimmed = by_part.positions_K[is_kept_K], by_part.values_K[is_kept_K]
         return indices_K[is_kept_K], RaggedEntries(counts_M, *trimmed)

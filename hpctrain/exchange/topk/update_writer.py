@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compress.kernel_threads import concatenate_parts
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.sparse_vector import SparseVector
@@ -23,6 +24,8 @@ from hpctrain.params.flat import FlatModel
 
 _MAX_SPARSE_DENSITY = 0.05
 """Up to this density, visiting the received elements is faster than a pass over all elements."""
+
+_NO_ENTRIES = np.empty(0, np.int64), np.empty(0, np.float32)
 
 _Shards = Sequence[GradientShard]
 
@@ -172,23 +175,18 @@ class CpuUpdateWriter(UpdateWriter):
 
     def _decode(self, bucket: GradientBucket, shards: _Shards, step: int) -> SparseVector:
         """Return the entries of all of a bucket's messages, in the order of their senders."""
-        # `concatenate` needs at least one array.
-        indices: list[np.ndarray] = [np.empty(0, np.int64)]
-        values: list[np.ndarray] = [np.empty(0, np.float32)]
+        parts = []
         for shard in shards:
             if shard.sparse is None:
                 continue  # an empty shard has no collective
-            results = shard.sparse.results(step, bucket.index)
             offset = shard.layout.start - bucket.start
-            for indices_K, values_K in results:  # copied, since a collective may reuse its arrays
-                indices.append(indices_K + offset)
-                values.append(values_K.copy())
-        return SparseVector(
-            n=bucket.stop - bucket.start,
-            indices_K=np.concatenate(indices, dtype=np.int64),
-            values_K=np.concatenate(values, dtype=np.float32),
-            kernel=self._kernel,
-        )
+            for indices_K, values_K in shard.sparse.results(step, bucket.index):
+                # These are copies, since a user's collective may reuse its arrays.
+                parts.append(
+                    (np.add(indices_K, offset, dtype=np.int64), values_K.astype(np.float32))
+                )
+        indices_K, values_K = concatenate_parts(parts or [_NO_ENTRIES])
+        return SparseVector(bucket.stop - bucket.start, indices_K, values_K, self._kernel)
 
 
 class GpuUpdateWriter(UpdateWriter):
