@@ -21,7 +21,7 @@ def split_by_part(indices_K, values_K, n, bits, parts):  # type: ignore[no-untyp
     for entry in range(len(indices_K)):
         if indices_K[entry] >= n:
             raise IndexError("an index of a sparse message lies outside the vector")
-        ends[indices_K[entry] >> bits] = entry + 1
+        ends[uint64(indices_K[entry]) >> uint64(bits)] = entry + 1
     starts = np.zeros(n_blocks, np.int64)
     for block in range(1, n_blocks):
         starts[block] = max(starts[block - 1], ends[block - 1])
@@ -34,12 +34,15 @@ def split_by_part(indices_K, values_K, n, bits, parts):  # type: ignore[no-untyp
     for part in range(parts):
         for cycle, block in enumerate(range(part, n_blocks, parts)):
             skipped = (block - cycle) << bits  # the elements of other parts before this block
-            for entry in range(uint64(starts[block]), uint64(ends[block])):
-                sorted_indices[place] = indices_K[entry]
-                positions[place] = indices_K[entry] - skipped
-                sorted_values[place] = values_K[entry]
-                place += uint64(1)
-            counts_M[part] += max(ends[block] - starts[block], 0)
+            first = uint64(starts[block])
+            count = uint64(max(ends[block] - starts[block], 0))
+            for i in range(count):
+                index = int64(indices_K[first + i])
+                sorted_indices[place + i] = index
+                positions[place + i] = index - skipped
+                sorted_values[place + i] = values_K[first + i]
+            place += count
+            counts_M[part] += int64(count)
     return counts_M, sorted_indices, positions, sorted_values
 
 
@@ -66,31 +69,36 @@ def join_parts(edges, positions_K, values_K, n, bits):  # type: ignore[no-untype
     return indices, sorted_values
 
 
-@kernel(FLOATS(FLOATS, int64[:, ::1], INTEGERS, int64))
-def take_weights(factors_F, matrices_4M, indices_K, offset):  # type: ignore[no-untyped-def]
-    """Return the weights of the elements `offset` + `indices_K` of the flat vector.
+@kernel(FLOATS(FLOATS, int64[:, ::1], types.UniTuple(int64, 3), INTEGERS))
+def take_weights(factors_F, matrices_4M, span, positions_K):  # type: ignore[no-untyped-def]
+    """Return the weights at positions of a strided range, given as (start, block, stride).
 
-    It finds a row again only when an index leaves it, so ascending indices are fastest.
+    It finds a row again only when a position leaves it, so ascending positions are fastest.
     """
     starts_M, firsts_M, heights_M, widths_M = matrices_4M
-    weights_K = np.empty(len(indices_K), np.float32)
+    start, block, stride = span
+    weights_K = np.empty(len(positions_K), np.float32)
     matrix = 0
     entry = uint64(0)
-    while entry < uint64(len(indices_K)):
-        index = indices_K[entry] + offset
+    while entry < uint64(len(positions_K)):
+        position = positions_K[entry]
+        n_blocks = int64(uint64(position) // uint64(block))
+        index = start + position + n_blocks * (stride - block)
         if not 0 <= index - starts_M[matrix] < heights_M[matrix] * widths_M[matrix]:
             matrix = max(np.searchsorted(starts_M, index, side="right") - 1, 0)
         width = widths_M[matrix]
         row = uint64(index - starts_M[matrix]) // uint64(width)
-        if row >= uint64(heights_M[matrix]):
+        if position < 0 or row >= uint64(heights_M[matrix]):
             raise IndexError("an index of a sparse message lies outside the vector")
+        column = index - starts_M[matrix] - int64(row) * width
         row_factor = factors_F[uint64(firsts_M[matrix]) + row]
-        row_start = starts_M[matrix] + int64(row) * width - offset
-        first_column = uint64(firsts_M[matrix] + heights_M[matrix])
-        while entry < uint64(len(indices_K)):
-            column = uint64(indices_K[entry] - row_start)
-            if column >= uint64(width):
+        first_factor = uint64(firsts_M[matrix] + heights_M[matrix] + column)
+        # This many positions from here on lie in the same row and in the same block.
+        length = uint64(min(width - column, (n_blocks + 1) * block - position))
+        while entry < uint64(len(positions_K)):
+            distance = uint64(positions_K[entry] - position)
+            if distance >= length:
                 break
-            weights_K[entry] = row_factor * factors_F[first_column + column]
+            weights_K[entry] = row_factor * factors_F[first_factor + distance]
             entry += uint64(1)
     return weights_K

@@ -28,7 +28,7 @@ _LINE = 16
 """Elements in a cache line."""
 _AHEAD = 512
 """The distance in elements at which a pass prefetches."""
-_TILE = 128
+_TILE = 256
 """Elements that are accumulated before they are searched."""
 FLOATS = float32[::1]
 INDICES = uint32[::1]
@@ -248,19 +248,23 @@ def _add_and_scan(x_N, terms, weights, search, start, stop, tile_T, found, count
 def move_largest_to_front(found, cutoff, k):  # type: ignore[no-untyped-def]
     """Run `trim_to_topk` in place, given the k-th largest magnitude of the scores."""
     indices, values, scores = found
-    ties = k
+    surplus = -k
     for i in range(len(scores)):
-        ties -= abs(scores[i]) > cutoff
+        surplus += abs(scores[i]) >= cutoff
+    last = len(scores) - 1
+    while surplus > 0:  # the last ties are dropped; no candidate has the score 0
+        if abs(scores[last]) == cutoff:
+            scores[last] = 0.0
+            surplus -= 1
+        last -= 1
     kept = uint64(0)
     for i in range(len(scores)):
-        magnitude = abs(scores[i])
-        is_tied = (magnitude == cutoff) & (ties > 0)
-        ties -= is_tied
+        score = scores[i]
         # As in `find_above`, every entry is written, but only those that stay are counted.
         indices[kept] = indices[i]
         values[kept] = values[i]
-        scores[kept] = scores[i]
-        kept += uint64((magnitude > cutoff) | is_tied)
+        scores[kept] = score
+        kept += uint64(abs(score) >= cutoff)
 
 
 def add_and_find_above(

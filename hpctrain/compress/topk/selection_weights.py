@@ -39,16 +39,16 @@ class SelectionWeights:
         """Return the (K,) weights of some of the vector's elements, on the CPU."""
         span = self.span
         positions_K = positions_K.astype(np.int64, copy=False)
-        if span.stride != span.block:  # skip the gaps before each element
-            positions_K = positions_K + positions_K // span.block * (span.stride - span.block)
         factors_F = self.factors_F.numpy()
         weights_K: np.ndarray
         if kernel == "numba":
             from hpctrain.compress.topk.entries_numba import take_weights
 
-            weights_K = take_weights(factors_F, self.matrices_4M, positions_K, span.start)
+            layout = span.start, span.block, span.stride
+            weights_K = take_weights(factors_F, self.matrices_4M, layout, positions_K)
             return weights_K
-        indices_K = positions_K + span.start
+        gaps_K = positions_K // span.block * (span.stride - span.block)
+        indices_K = span.start + positions_K + gaps_K
         matrices_K = np.searchsorted(self.matrices_4M[0], indices_K, side="right") - 1
         starts_K, firsts_K, heights_K, widths_K = self.matrices_4M.take(matrices_K, axis=1)
         rows_K, columns_K = np.divmod(indices_K - starts_K, widths_K)

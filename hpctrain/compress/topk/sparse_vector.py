@@ -73,13 +73,15 @@ class SparseVector:
             return replace(self, indices_K=indices_K, values_K=sums_N.take(indices_K))
         from hpctrain.compress.topk.apply_numba import merge_runs
 
-        if len(self.indices_K) and self.indices_K.view(np.uint64).max() >= self.n:
-            raise IndexError("an index of a sparse message lies outside the vector")
         # The messages of the built-in collectives ascend, so there is at most one run for each.
         descents = np.flatnonzero(self.indices_K[1:] <= self.indices_K[:-1]) + 1
-        if not len(descents) and self.values_K.all():
-            return self
         edges = np.concatenate([[0], descents, [len(self.indices_K)]])
+        if len(self.indices_K):
+            ends_of_runs = self.indices_K[np.concatenate([edges[:-1], edges[1:] - 1])]
+            if ends_of_runs.min() < 0 or ends_of_runs.max() >= self.n:
+                raise IndexError("an index of a sparse message lies outside the vector")
+        if not len(descents) and not (self.values_K == 0.0).any():
+            return self
         merge = partial(merge_runs, self.indices_K, self.values_K, edges)
         parts = map_over_ranges(merge, self.n, self._cost_per_element)
         indices_K, values_K = concatenate_parts(parts)

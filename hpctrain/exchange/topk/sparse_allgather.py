@@ -18,7 +18,7 @@ from collections.abc import Generator, Iterator, Sequence
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
+from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
@@ -64,21 +64,20 @@ class SparseAllgather(SparseCollective):
         """
         # Algorithm 1: acc <- residual + lr * d, and TopK(acc), both in one pass over the shard.
         yield from feedback.prefetch_topk(self._k)
-        entries = feedback.select_topk(selector, self._k)
+        entries = self._entries_to_send(feedback.select_topk(selector, self._k))
 
         header = SparseMessageHeader(
             finite=entries.finite,
             residual_sq=feedback.residual_norm_sq,
             proposed_k=wanted,
         )
+        # After inf or NaN the message is empty, and its header tells the other senders.
+        sent_K = self._out_slot.encode(step, bucket, entries, header)
         if entries.finite:
             # Algorithm 1: residual <- acc - TopK(acc). Subtracting the values as they were encoded
             # also keeps their rounding errors for a later step.
-            sent_K = self._encode(step, bucket, entries, header)
+            self._unweigh(sent_K, entries.indices_K, self._value_weights)
             feedback.subtract_sent_values(entries.indices_K, sent_K)
-        else:
-            # The other senders still wait for a message. Its header tells them of the inf or NaN.
-            self._out_slot.encode(step, bucket, NO_ENTRIES, header)
 
         # MPI_Iallgather. The messages are summed later, when `TopkExchange.apply` reads `results`.
         yield phases[0].iallgather(self._outbox, self._received)
@@ -88,17 +87,5 @@ class SparseAllgather(SparseCollective):
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         for slot in self._slots:
             _, indices_K, values_K = slot.decode(step, bucket)
-            if self._value_weights:
-                values_K /= self._value_weights.take(indices_K, self._kernel)
+            self._unweigh(values_K, indices_K, self._value_weights)
             yield indices_K, values_K
-
-    def _encode(
-        self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
-    ) -> np.ndarray:
-        """Write this sender's message, and return the (K,) values that all ranks will apply."""
-        if not self._value_weights:
-            return self._out_slot.encode(step, bucket, entries, header)
-        weights_K = self._value_weights.take(entries.indices_K, self._kernel)
-        weighted = SparseEntries(entries.indices_K, entries.values_K * weights_K)
-        sent_K: np.ndarray = self._out_slot.encode(step, bucket, weighted, header) / weights_K
-        return sent_K

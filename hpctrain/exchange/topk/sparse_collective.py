@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from torch import Tensor
 from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, AcceptsReleasedNames
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
@@ -124,6 +124,21 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         self._coding = coding
         self._value_weights = value_weights
         self._kernel = kernel
+
+    def _entries_to_send(self, selected: SparseEntries) -> SparseEntries:
+        """Return a selection with the values for a message; it is empty after inf or NaN."""
+        if not selected.finite:
+            return replace(NO_ENTRIES, finite=False)
+        if self._value_weights and selected.scores_K is not None:
+            return SparseEntries(selected.indices_K, selected.scores_K)
+        return selected
+
+    def _unweigh(
+        self, values_K: np.ndarray, positions_K: np.ndarray, weights: SelectionWeights | None
+    ) -> None:
+        """Divide the values of a message by their weights in place, if there are weights."""
+        if weights:
+            values_K /= weights.take(positions_K, self._kernel)
 
     def _partition_among_senders(self) -> None:  # noqa: B027 - optional
         """Divide the shard's indices among the senders, if the algorithm needs that. Local."""

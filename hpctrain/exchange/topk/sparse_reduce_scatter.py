@@ -28,7 +28,7 @@ import torch
 
 from hpctrain.compress.kernel_threads import concatenate_parts
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, TopkSelector, mark_topk
+from hpctrain.compress.topk.select import TopkSelector, mark_topk
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
@@ -100,25 +100,21 @@ class SparseReduceScatter(HoldsPartialSums):
         for messages_MB in self._inbox[: math.prod(shape)].reshape(shape).swapaxes(0, 1):
             by_part = self._gather.decode(messages_MB)
             indices_K, values_K = self._partition.join(by_part, self._kernel)
-            if self._value_weights:
-                values_K /= self._value_weights.take(indices_K, self._kernel)
+            self._unweigh(values_K, indices_K, self._value_weights)
             yield indices_K, values_K
 
     def _encode_for_owners(
         self, feedback: AnyErrorFeedback, selector: TopkSelector, headers: MessageHeaders
     ) -> np.ndarray:
         """Return the top k as one message for each owner, and subtract what the messages hold."""
-        entries = feedback.select_topk(selector, self._k)
+        entries = self._entries_to_send(feedback.select_topk(selector, self._k))
         headers.finite = entries.finite
-        if not entries.finite:
-            entries = NO_ENTRIES
         indices_K, by_part = self._partition.split(entries, self._kernel)
         if by_part.counts_M.max() > self._scatter.capacity:
-            indices_K, by_part = self._trim_overfull_parts(indices_K, by_part, feedback.weights)
-        weights_K = None
-        if self._value_weights:
-            weights_K = self._value_weights.take(indices_K, self._kernel)
-        messages_MB, sent_K = _encode(self._scatter, by_part, weights_K)
+            weights = None if self._value_weights else feedback.weights  # or already applied
+            indices_K, by_part = self._trim_overfull_parts(indices_K, by_part, weights)
+        messages_MB, sent_K = self._scatter.encode(by_part)
+        self._unweigh(sent_K, indices_K, self._value_weights)
         feedback.subtract_sent_values(indices_K, sent_K)
         return headers.seal(messages_MB)
 
@@ -148,13 +144,8 @@ class SparseReduceScatter(HoldsPartialSums):
         summands = codec.decode(received)
         held = self._list_held(rows)
         edges = summands.edges[:: len(received) // len(held)]
-        for (part, sums_N), start, stop in zip(held, edges[:-1], edges[1:], strict=True):
-            positions_K = summands.positions_K[start:stop]
-            values_K = summands.values_K[start:stop]
-            with np.errstate(all="ignore"):  # the selection reports inf and NaN
-                if weights := self._partition.part_weights(part, self._value_weights):
-                    values_K /= weights.take(positions_K, self._kernel)
-                SparseVector(len(sums_N), positions_K, values_K, self._kernel).add_to(sums_N)
+        for row, start, stop in zip(held, edges[:-1], edges[1:], strict=True):
+            self._add_to_part(*row, summands.positions_K[start:stop], summands.values_K[start:stop])
 
     def _encode_largest_sums(
         self,
@@ -166,45 +157,34 @@ class SparseReduceScatter(HoldsPartialSums):
         """Move the largest sums of each of these rows of the residual to a message."""
         held = self._list_held(rows)
         selections = []
-        value_weights = []
         for part, sums_N in held:
             weights = self._partition.part_weights(part, feedback.weights)
             largest = selector.select_topk(sums_N, self._gather.capacity, weights=weights)
-            if not largest.finite:
-                headers.finite = False
-                largest = NO_ENTRIES
-            positions_K = largest.indices_K.astype(np.int64)
-            selections.append((positions_K, largest.values_K))
-            if weights and self._value_weights:
-                value_weights.append(weights.take(positions_K, self._kernel))
+            headers.finite &= largest.finite
+            entries = self._entries_to_send(largest)
+            selections.append((entries.indices_K.astype(np.int64), entries.values_K))
         counts_L = np.array([len(positions_K) for positions_K, _ in selections])
         by_row = RaggedEntries(counts_L, *concatenate_parts(selections))
-        weights_K = np.concatenate(value_weights) if value_weights else None
-        messages_LB, sent_K = _encode(self._gather, by_row, weights_K)
-
+        messages_LB, sent_K = self._gather.encode(by_row)
         edges = by_row.edges
-        for (_, sums_N), start, stop in zip(held, edges[:-1], edges[1:], strict=True):
-            sent = by_row.positions_K[start:stop], sent_K[start:stop]
-            SparseVector(len(sums_N), *sent, self._kernel, is_distinct=True).add_to(sums_N, sign=-1)
+        for row, start, stop in zip(held, edges[:-1], edges[1:], strict=True):
+            self._add_to_part(*row, by_row.positions_K[start:stop], -sent_K[start:stop])
         return headers.seal(messages_LB)
+
+    @np.errstate(all="ignore")  # the selection reports inf and NaN
+    def _add_to_part(
+        self, part: int, sums_N: np.ndarray, positions_K: np.ndarray, values_K: np.ndarray
+    ) -> None:
+        """Add the values of messages to a part's sums in their order. `values_K` is changed."""
+        weights = self._partition.part_weights(part, self._value_weights)
+        self._unweigh(values_K, positions_K, weights)
+        SparseVector(len(sums_N), positions_K, values_K, self._kernel).add_to(sums_N)
 
     def _list_held(self, rows: slice) -> list[tuple[int, np.ndarray]]:
         """Return the number of the part in each of these rows, and its sums without padding."""
         residual_LN = self._residual_N.numpy().reshape(-1, self._part_length)
         held = zip(self._held_parts[rows], residual_LN[rows], strict=True)
         return [(part, sums_N[: self._partition.part_length(part)]) for part, sums_N in held]
-
-
-@np.errstate(all="ignore")  # a message reports a weighted value that has overflowed
-def _encode(
-    codec: RaggedSparseCodec, entries: RaggedEntries, weights_K: np.ndarray | None
-) -> tuple[np.ndarray, np.ndarray]:
-    """Return `codec.encode`, but send each value times its weight if there are weights."""
-    if weights_K is None:
-        return codec.encode(entries)
-    messages_MB, sent_K = codec.encode(entries._replace(values_K=entries.values_K * weights_K))
-    sent_K /= weights_K
-    return messages_MB, sent_K
 
 
 def scatter_capacity(n: int, size: int, k: int) -> int:
