@@ -64,6 +64,8 @@ class SparseAdamWOptimizer(AdamWOptimizer):
         )
         self._source = source
         self._clip_factor = 1.0
+        self._sums: list[np.ndarray | SparseVector] = []
+        """Each parameter's gradient, from the clipping of a step until its update."""
         self._stops = [region.stop for region in flat.slices]
         vectors = [vector.numpy() for vector in (flat.params_P, *self.vectors.values())]
         self._states = [tuple(vector[region] for vector in vectors) for region in flat.slices]
@@ -77,9 +79,9 @@ class SparseAdamWOptimizer(AdamWOptimizer):
         """Return the gradient's norm, and note the factor by which the update must scale it."""
         blocks = []
         short = [_NO_FLOATS]
-        for position in range(len(self._states)):
-            gradient = self._source.summed_gradient(position)
-            values = gradient.values_K if isinstance(gradient, SparseVector) else gradient.numpy()
+        self._sums = self._read_sums()
+        for gradient in self._sums:
+            values = gradient.values_K if isinstance(gradient, SparseVector) else gradient
             if len(values) < _SHORT:
                 short.append(values)
             else:
@@ -93,7 +95,9 @@ class SparseAdamWOptimizer(AdamWOptimizer):
 
     def _update_used_params(self, unreached: Sequence[int], lr: float, batch: int | None) -> None:
         used = set(range(len(self._states))).difference(unreached)
-        gradients = {position: self._read_gradient(position) for position in used}
+        sums = self._sums or self._read_sums()
+        self._sums = []
+        gradients = {position: self._unpack_gradient(position, sums[position]) for position in used}
         compute_factors = functools.cache(self._compute_factors)  # most parameters have the same
         missed, samples_missed = self._missed.tolist()
         factors = {
@@ -115,11 +119,14 @@ class SparseAdamWOptimizer(AdamWOptimizer):
         map_over_ranges(update_range, self._flat.n_params, unit_elements=1)
         self._count_missed_update(unreached, batch)
 
-    def _read_gradient(self, position: int) -> _Arrays:
+    def _read_sums(self) -> list[np.ndarray | SparseVector]:
+        sums = map(self._source.summed_gradient, range(len(self._states)))
+        return [total if isinstance(total, SparseVector) else total.numpy() for total in sums]
+
+    def _unpack_gradient(self, position: int, gradient: np.ndarray | SparseVector) -> _Arrays:
         """Return a parameter's gradient in the form that `update_with_numpy` takes."""
-        gradient = self._source.summed_gradient(position)
         if not isinstance(gradient, SparseVector):
-            return gradient.numpy(), _NO_INDICES, _NO_FLOATS, _NO_FLOATS
+            return gradient, _NO_INDICES, _NO_FLOATS, _NO_FLOATS
         shares_K = self._source.overdue_shares(position, self._b1)
         if shares_K is None:
             shares_K = _NO_FLOATS

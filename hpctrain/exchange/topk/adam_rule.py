@@ -116,6 +116,7 @@ class AdamRule:
             n_factors = columns.stop
         self._matrices_4M = np.array(table, np.int64).T.copy()
         self._factors_F = flat.grads_P.new_empty(n_factors)
+        self._row_factors = {i: self._factors_F[m.rows] for i, m in self._matrices.items()}
         self._received: dict[int, _Received] = {}
         self.tables: Mapping[int, int] = {}
         self.table_finder: LookupTableFinder | None = LookupTableFinder(flat, positions)
@@ -135,9 +136,9 @@ class AdamRule:
         if self.tables and self._has_starved_tables():
             self._factors_F.fill_(1.0)
             return
-        floored_F = squares_F + _MIN_SQUARE
+        floored_F = torch.add(squares_F, _MIN_SQUARE, out=self._factors_F)
         for position, matrix in self._matrices.items():
-            rows_R = floored_F[matrix.rows]
+            rows_R = self._row_factors[position]
             rows_R /= self._mean(rows_R)
             kind = self.tables.get(position)
             if kind == ROWS:
@@ -145,7 +146,7 @@ class AdamRule:
             elif kind == COLUMNS:
                 columns_C = floored_F[matrix.columns]
                 columns_C.clamp_(min=_TABLE_FLOOR * self._mean(columns_C))
-        torch.rsqrt(floored_F.clamp_(min=1.0 / _MAX_SQUARE), out=self._factors_F)
+        floored_F.clamp_(min=1.0 / _MAX_SQUARE).rsqrt_()
 
     def _mean(self, vector: Tensor) -> Tensor | float:
         return float(vector.numpy().mean()) if self.is_portable else vector.mean()
@@ -200,11 +201,15 @@ class AdamRule:
         for position, matrix in self._matrices.items():
             total = sums[position]
             if isinstance(total, SparseVector):
-                counts_R, rows_R, columns_C = map(torch.from_numpy, sparse_squares[position])
+                counts, rows, columns = sparse_squares[position]
+                counts_R = torch.from_numpy(counts)
+                # NumPy's calls take less time than torch's, which matters for small models.
+                means = np.concatenate([rows / matrix.width, columns / matrix.height])
+                fresh.append(torch.from_numpy(means))
             else:
                 sum_RC = total.view(matrix.height, -1)
                 counts_R, rows_R, columns_C = _sum_dense_squares(sum_RC, portable=self.is_portable)
-            fresh += [rows_R / matrix.width, columns_C / matrix.height]
+                fresh += [rows_R / matrix.width, columns_C / matrix.height]
             entries = sparse.get(position)
             if position in earlier:
                 counts_R = torch.maximum(counts_R, earlier[position].counts_R)
