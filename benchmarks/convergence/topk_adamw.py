@@ -1,11 +1,11 @@
 """Compare the ways to combine top-k with AdamW, beside dense training and PowerSGD.
 
     python -m benchmarks.convergence.topk_adamw run gpt mlp unet --method dense topk powersgd
-    python -m benchmarks.convergence.topk_adamw run gpt --method readme --nodes 24
+    python -m benchmarks.convergence.topk_adamw run minilm --method dense topk --nodes 12 --seed 11
     python -m benchmarks.convergence.topk_adamw table
 
 The nodes are simulated, have one rank each, and form groups with slice leaders. Every method has
-dense training's optimizer and learning rate. Seed 1 chose the rule, and seeds 11 and 12 report it.
+dense training's optimizer and learning rate. Seed 1 chose the defaults; 11 and 12 report them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.convergence import many_replicas, whole_runs
+from benchmarks.convergence import many_replicas, minilm, whole_runs
 from benchmarks.convergence.whole_runs import ROOT, Result
 from benchmarks.faults.harness.results_file import markdown_table
 from hpctrain.config.loader import load_config
@@ -73,6 +73,14 @@ TASKS = {
         batch.batch_global = 128
         train.epochs = 1
     """,
+    "minilm": """
+        data = {kind="benchmarks.convergence.minilm:samples", args={file="FOLDER/windows.npy"}}
+        model.kind = "benchmarks.convergence.minilm:Classifier"
+        optimizer = {kind="adamw", clip_norm=1.0}
+        lr = {base=3e-4, schedule="cosine", warmup_samples=240}
+        batch.batch_global = 24
+        train.samples = 3600
+    """,
     "gpt-dense": (ROOT / "configs/gpt-dense.toml").read_text(),
 }
 # The default of `dense_below` would leave much of these small models uncompressed.
@@ -103,6 +111,8 @@ def train(task: str, method: str, nodes: int, seed: int, settings: Sequence[str]
         folder = Path(name)
         many_replicas.write_poisson_fields(folder)
         write_word_tokens(folder)
+        if task == "minilm":
+            minilm.write_windows(folder)
         file = folder / "task.toml"
         file.write_text(TASKS[task].replace("FOLDER", name))
         keys = [*METHODS[method], *settings, *whole_runs.QUIET, f"seed={seed}"]

@@ -29,6 +29,7 @@ from benchmarks.figures import ROOT
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import build_exchange, make_parser, write_results
 from hpctrain.config.loader import load_config
+from hpctrain.exchange.topk.node_defaults import choose_density
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, Qsparse, SlowMo
@@ -48,6 +49,7 @@ EXCHANGES: dict[str, dict[str, Any]] = {
     "dense": {"kind": "dense", "dense_backend": "mpi"},
     "4-bit gradients": {"kind": "dense", "dense_backend": "mpi", "wire_dtype": "int4"},
     "top-k 1 %": {"kind": "topk", "density": DENSITY},
+    "top-k for Adam": {"kind": "topk", "gives": "gradient", "dense_steps": 0},
 }
 (SPARSE,) = load_config(ROOT / "configs/research/gpt-sparse.toml").run.sync
 RULES: dict[str, Qsparse | Average] = {
@@ -59,6 +61,7 @@ LABELS = {
     "dense": "Dense all-reduce",
     "4-bit gradients": "4-bit gradients",
     "top-k 1 %": "Top-k, 1%",
+    "top-k for Adam": "Top-k with AdamW, after its start",
     "sparse rounds": "SparseLoCo",
     "4-bit SlowMo rounds": "4-bit SlowMo",
 }
@@ -80,12 +83,20 @@ def formula_bytes(method: str, nodes: int, n: int) -> float:
         sections = 4 * math.ceil(length / 65536), 2 * entries, 2 * entries
         return 32 + sum(8 * math.ceil(nbytes / 8) for nbytes in sections)
 
+    def compact_message(length: float, entries: float) -> float:
+        """Return the bytes of a header, and of a bitmap, 4-bit indices and values, each padded."""
+        sections = (entries + length / 16) / 8, entries / 2, entries / 2
+        return 32 + sum(8 * math.ceil(nbytes / 8) for nbytes in sections)
+
     part = n / nodes
     if method == "dense":
         per_peer = 2 * 4 * part
     elif method == "top-k 1 %":
         k = DENSITY * part
         per_peer = sparse_message(part, k + 4 * math.sqrt(k)) + sparse_message(part, k)
+    elif method == "top-k for Adam":
+        k = math.ceil(choose_density(nodes) * part)
+        per_peer = compact_message(part, k + 4 * math.sqrt(k)) + compact_message(part, k)
     elif method == "sparse rounds":
         per_peer = sparse_message(n, SPARSE.density * n)
     else:
@@ -120,6 +131,8 @@ def build_method(method: str, n: int, comm: Communicator) -> tuple[Tensor, Calla
     module = nn.ParameterList(torch.zeros(layer // 1024, 1024) for _ in range(n // layer))
     if method in EXCHANGES:
         flat, exchange, _ = build_exchange(EXCHANGES[method], module, comm, Sgd(momentum=0.9))
+        if method == "top-k for Adam":
+            exchange.enable_adam_rule(range(len(module)))
 
         def run_exchange() -> None:
             exchange.arm(0.1)

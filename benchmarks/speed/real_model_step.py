@@ -7,12 +7,14 @@ Each case names a model, a virtual cluster, and the ways to train that it compar
 
     plain       a plain PyTorch loop without communication
     full        `hpctrain train` with the methods of configs/full.toml, at a fixed batch size
+    many        the same with the density, formats and collective that AdamW gets on many nodes
+    int4        `hpctrain train` with 4-bit gradients
     dense       `hpctrain train` with the dense all-reduce through Horovod
     script      a DDP script with bucket views and `hpctrain.track(..., exchange=Topk())`
     horovod     Horovod's own DistributedOptimizer; horovod16 sends float16
     powersgd    DDP with PyTorch's PowerSGD hook
 
-`full` and `dense` take changes of their configuration, as in `dense/exchange.dense_backend=mpi`.
+`full` and its relatives take changes of their keys, as in `dense/exchange.dense_backend=mpi`.
 They run as users start them. All other ways tell glibc to reuse freed memory, as the trainer does.
 
 The ways alternate. A job's figure is its median step after the warm-up, and a way's figure is the
@@ -115,6 +117,7 @@ CASES = {
     "resnet50-fast": Case("resnet50", Layout(2, 1), (*WITH_PEERS, "dense")),
     "resnet50-4x2": Case("resnet50", Layout(4, 2)),
     "resnet50-1x2": Case("resnet50", Layout(1, 2)),
+    "distilgpt2-many": Case("distilgpt2", Layout(2, 1, "1gbit"), ("plain", "full", "many", "int4")),
     "distilgpt2-script": Case("distilgpt2", Layout(2, 1, "1gbit"), ("plain", "script")),
 }
 COLUMNS = {
@@ -126,13 +129,17 @@ COLUMNS = {
     "horovod16": "Horovod, float16",
 }
 LOOP_WAYS = ("plain", "script", "horovod", "horovod16", "powersgd")
+_GROUPS_AND_DIVERSITY = ["topology.groups=auto", "batch.measure=on"]
 TRAINER_WAYS = {
     "dense": ['exchange={kind="dense", dense_backend="horovod"}'],
-    "full": [
-        'exchange={kind="topk", density=0.01, dense_backend="horovod"}',
-        "topology.groups=auto",
-        "batch.measure=on",
+    "full": ['exchange={kind="topk", dense_backend="horovod"}', *_GROUPS_AND_DIVERSITY],
+    # Two nodes would not choose these settings. They have no dense start here.
+    "many": [
+        'exchange={kind="topk", density=0.05, index="elias_fano", values="log4"}',
+        "exchange.algorithm=owner",
+        *_GROUPS_AND_DIVERSITY,
     ],
+    "int4": ['exchange={wire_dtype="int4"}', *_GROUPS_AND_DIVERSITY],
 }
 JOB_MODULE = "benchmarks.speed.real_model_job"
 VARIABLES = [
