@@ -141,6 +141,12 @@ def forecast(
 ) -> ScalingForecast:
     """Predict the costs of a method on `nodes` nodes, at a global batch (0: unknown)."""
     run = _configure(method.settings, work.optimizer)
+    batch_growth = batch / work.batch if batch else nodes
+    compute_s = work.step_s * batch_growth / nodes
+    steps = work.steps / batch_growth
+    if work.noise:
+        steps *= (work.noise + batch) / (work.noise + work.batch)
+    method = method.for_job(work.optimizer, nodes, steps)
     ranks = work.ranks_per_node
     usable = usable_bytes(work.gpu_bytes)
     state = training_state_bytes(work.parameters, work.optimizer)
@@ -149,11 +155,6 @@ def forecast(
         method = method.for_sharded_model(nodes, ranks)
         state = state // ranks
     extra = _extra_bytes(work, network, method, nodes)
-    batch_growth = batch / work.batch if batch else nodes
-    compute_s = work.step_s * batch_growth / nodes
-    steps = work.steps / batch_growth
-    if work.noise:
-        steps *= (work.noise + batch) / (work.noise + work.batch)
     step_s = compute_s
     sent = 0.0
     if nodes > 1:

@@ -19,10 +19,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
+from hpctrain.exchange.topk.node_defaults import choose_dense_steps, choose_density
+
 OPTIMIZERS = ("adamw", "sgd", "muon")
 _FLOAT32_BYTES = 4
 _SPARSE_ENTRY_BYTES = 4
 """The bytes of an entry that top-k sends. A method's `wire_bytes` are this times its density."""
+_COMPACT_ENTRY_BYTES = 1.3
+"""The same in the formats that top-k chooses for Adam on many nodes."""
+_ENTRY_CPU_NS = 60.0
+_ENTRY_GPU_NS = 0.7
+"""What such an entry adds to top-k's time. The GPU's figure is an estimate, for 1 kB of traffic."""
 _INT4_BYTES = 0.51
 """The bytes of a 4-bit value, with its share of a block's scale."""
 _ANY_OPTIMIZER = (*OPTIMIZERS, "other")
@@ -70,6 +77,22 @@ class Method:
     def has_rounds(self) -> bool:
         """True if the method synchronizes replicas periodically instead of exchanging gradients."""
         return self.argument.startswith("sync=")
+
+    def for_job(self, optimizer: str, nodes: int, steps: float) -> Method:
+        """Return the method with the costs of the settings that it chooses for a job."""
+        if self.name != "topk" or optimizer != "adamw" or nodes <= 2:
+            return self
+        density = choose_density(nodes)
+        dense_share = choose_dense_steps(steps) / steps
+        sparse_bytes = (1 - dense_share) * density * _COMPACT_ENTRY_BYTES
+        assert self.configured_cpu_ns is not None
+        return replace(
+            self,
+            wire_bytes=sparse_bytes + dense_share * _INT4_BYTES,
+            cpu_ns=self.cpu_ns + density * _ENTRY_CPU_NS,
+            configured_cpu_ns=self.configured_cpu_ns + density * _ENTRY_CPU_NS,
+            gpu_ns=self.gpu_ns + density * _ENTRY_GPU_NS,
+        )
 
     def for_sharded_model(self, nodes: int, ranks_per_node: int) -> Method:
         """Return the method with its costs for a model that FSDP2 shards within each node."""
@@ -151,8 +174,8 @@ METHODS = (
         group_memory=8.0,
         rank_memory=4.0,
         uses_groups=True,
-        # GPTs matched the loss of dense training on 4 nodes, and fell behind on 16.
-        max_nodes={"adamw": 4},
+        # A GPT stayed close to the loss of dense training on 48 nodes, the most that were tried.
+        max_nodes={"adamw": 48},
     ),
     Method(
         "ortholoco",

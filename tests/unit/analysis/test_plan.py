@@ -45,13 +45,22 @@ def plan(arguments: str) -> str:
     return CliRunner().invoke(app, ["plan", *shlex.split(arguments)], catch_exceptions=False).stdout
 
 
-@pytest.mark.parametrize("method", METHODS, ids=lambda method: method.name)
-def test_forecast_traffic_matches_measured_traffic(method):
+@pytest.mark.parametrize(
+    ("name", "optimizer"), [*((method.name, "sgd") for method in METHODS), ("topk", "adamw")]
+)
+def test_forecast_traffic_matches_measured_traffic(name, optimizer):
     """The formulas neglect the biases, and OrthoLoCo's matrices that span two slices."""
-    model = f'model={{kind="mlp", widths={[2048] * 2 if method.name == "topk" else [48] * 24}}}'
+    method = BY_NAME[name]
+    model = f'model={{kind="mlp", widths={[2048] * 2 if name == "topk" else [48] * 24}}}'
     settings = [model, "record.progress=none", "batch.batch_global=8", *method.settings]
-    loaded = load_config(None, settings + ["exchange.dense_below=0"] * (method.name == "topk"))
+    settings += ["exchange.dense_below=0"] * (name == "topk")
+    if optimizer == "adamw":  # one of these steps is dense
+        settings += ['optimizer={kind="adamw"}', "train={steps=10}"]
+    loaded = load_config(None, settings)
     steps = loaded.run.sync[0].for_replicas(4).period(0.0) if loaded.run.sync else 2
+    steps = loaded.run.train.steps or steps
+    # On four nodes, a run has a quarter of one node's steps.
+    steps_on_one_node = 4 * (loaded.run.train.steps or 250)
 
     def count(comm):
         options = TrainCommandOptions(dry_run=True)
@@ -63,7 +72,8 @@ def test_forecast_traffic_matches_measured_traffic(method):
             return comm.ledger.bytes_sent_inter - before, trainer.ctx.flat.n_params
 
     sent, sizes = zip(*run_threads(4, count, node_of=[0, 1, 2, 3], only_waits=True), strict=True)
-    planned = forecast(Workload(sizes[0], 1.0, 1000), GIGABIT, method, 4, 0).node_bytes
+    work = Workload(sizes[0], 1.0, steps_on_one_node, optimizer=optimizer)
+    planned = forecast(work, GIGABIT, method, 4, 0).node_bytes
     assert planned == pytest.approx(sum(sent) / 4 / steps, rel=0.15)
 
 
@@ -124,12 +134,13 @@ def test_the_recommended_method_depends_on_link_optimizer_and_nodes(link, optimi
     assert [fc.method for fc in recommend(results)] == expected
 
 
-def test_topk_is_advised_for_fine_tuning_with_adamw_on_few_nodes():
-    text = plan("--parameters 1e9 --step-time 0.5s --gpus-per-node 4 --nodes 4,16 --link 10gbit")
+def test_topk_is_advised_for_fine_tuning_with_adamw_within_its_limit():
+    text = plan("--parameters 1e9 --step-time 0.5s --gpus-per-node 4 --nodes 4,16,64 --link 10gbit")
     assert "\non 4 nodes: ortholoco" in text
     assert "for fine-tuning on 4 nodes: topk" in text
     assert "exchange=Topk()" in text
-    assert "for fine-tuning on 16" not in text
+    assert "for fine-tuning on 16 nodes: topk" in text
+    assert "for fine-tuning on 64" not in text
     assert "topk is not advised on more nodes" in text
 
 
