@@ -116,4 +116,4 @@ class CompactMessageBuffer(SparseMessageBuffer):
 
     def _decode_body(self) -> tuple[np.ndarray, np.ndarray]:
         _, indices_K, values_K = self._codec.decode(self._message[None])
-        return indices_K, values_K
+        return indices_K, values_K[:0] if self.coding.value == "none" else values_K

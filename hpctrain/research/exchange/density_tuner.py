@@ -100,7 +100,7 @@ def build_density_tuner(
     else:
         compressor = "top"
         value_bits = coding.value_bits
-    index_bits = 8 * coding.index_bytes
+    index_bits = round(8 * coding.index_bytes)
     cost = tune.build_cost_model(step_time)
     return DensityTuner(cost, tune.lowest, tune.highest, compressor, index_bits, value_bits)
 

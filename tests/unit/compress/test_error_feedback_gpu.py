@@ -119,7 +119,7 @@ def test_on_a_gpu_each_rank_sends_its_own_selection_without_numba(monkeypatch):
     def rank_program(comm):
         flat = FlatModel(nn.Linear(600, 500))
         exchange = Topk().build(ExchangeContext(flat, comm, lambda *_: None, Sgd()))
-        return exchange.algorithm, exchange._selector.kernel
+        return exchange.algorithm, exchange._shards.selector.kernel
 
     algorithm, kernel = run_threads(2, rank_program)[0]
     assert algorithm.startswith("gather of 0.01 of the elements per rank")
@@ -132,7 +132,7 @@ def test_updates_are_written_to_a_vector_without_a_host_view():
     collective = SimpleNamespace(results=lambda step, bucket: results)
     first, second = SimpleNamespace(index=0, start=2, stop=8), SimpleNamespace(start=8, stop=10)
     route = GradientRoute("vector", "weights", overwrites_residual=False)
-    writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), route, uses_nccl=False)
+    writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), route, sums=None)
     writer.begin_step()
     writer.write_sparse(first, [SimpleNamespace(layout=first, sparse=collective)], step=0)
     writer.write_dense(second, [SimpleNamespace(layout=second, sum_N=np.ones(2, np.float32))])

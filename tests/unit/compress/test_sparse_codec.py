@@ -19,11 +19,14 @@ from hpctrain.compress.topk.sparse_codec import (
     SparseMessageBuffer,
     SparseMessageHeader,
     ValueFormat,
+    split_into_slots,
 )
 
 INDEX: tuple[IndexFormat, ...] = get_args(IndexFormat)
 VALUE: tuple[ValueFormat, ...] = get_args(ValueFormat)
-CODINGS = [SparseEncoding(index, value) for index in INDEX for value in VALUE]
+PAIRS = [SparseEncoding(index, value) for index in INDEX for value in VALUE]
+CODINGS = [coding for coding in PAIRS if (coding.index, coding.value) != ("none", "log4")]
+"""Only the algorithm "exclusive" sends values without indices, and it refuses "log4"."""
 SIZES = [0, 1, 2, 999, 65_535, 65_536, 65_537, 200_001]
 NAMED = {"argvalues": CODINGS, "ids": lambda coding: f"{coding.index}-{coding.value}"}
 
@@ -39,7 +42,7 @@ def slot_of(
     n: int, capacity: int, coding: SparseEncoding
 ) -> tuple[SparseMessageBuffer, np.ndarray]:
     memory = np.zeros(coding.message_nbytes(n, capacity), np.uint8)
-    return SparseMessageBuffer(memory, n, capacity, coding), memory
+    return split_into_slots(memory, 1, n, capacity, coding)[0], memory
 
 
 def worst_error(coding: SparseEncoding, values_K: np.ndarray) -> np.ndarray:
@@ -47,6 +50,8 @@ def worst_error(coding: SparseEncoding, values_K: np.ndarray) -> np.ndarray:
     magnitudes = np.abs(values_K.astype(np.float64))
     if coding.value == "float32" or not len(values_K):
         return np.zeros(len(values_K))
+    if coding.value == "log4":
+        return magnitudes  # a value far below the largest can be sent much too small
     if coding.value == "float16":
         tiny = 2.0**-145  # a value can be a denormal float32 after scaling back
         return np.maximum(magnitudes * 2.0**-11, magnitudes.max() * 2.0**-14 * 2.0**-11) + tiny
@@ -58,7 +63,8 @@ def test_decode_returns_what_encode_returned(coding):
     for n in SIZES:
         for count in (0, min(n, 1), n // 100, min(n, 20_000)):
             picked = entries(n, count, seed=n)
-            slot, _ = slot_of(n, count, coding)
+            # A shard's k is at least 1, and the compact formats rely on that.
+            slot, _ = slot_of(n, max(count, coding.is_compact), coding)
             header = SparseMessageHeader(residual_sq=2.5, proposed_k=77)
             written = slot.encode(3, 5, picked, header)
             decoded, indices, values = slot.decode(3, 5)
@@ -124,16 +130,18 @@ def test_float16_uses_the_whole_range_of_the_format():
     np.testing.assert_allclose(written[3], -3e-7, rtol=2.0**-10)
 
 
-@pytest.mark.parametrize("coding", **NAMED)
+@pytest.mark.parametrize(
+    "coding", [c for c in CODINGS if c.index != "elias_fano"], ids=NAMED["ids"]
+)
 def test_the_size_of_a_slot_is_the_formula(coding):
+    value_bits = {"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "log4": 4, "none": 0}
     for n, capacity in product(SIZES, (0, 1, 3, 1000)):
         blocks = -(-n // 65_536) if coding.index == "block16" else 0
         parts = (
             4 * blocks,
             {"uint32": 4, "block16": 2, "none": 0}[coding.index] * capacity,
-            -(-{"float32": 32, "float16": 16, "bfloat16": 16, "sign": 1, "none": 0}[coding.value]
-              * capacity // 8),
-        )  # fmt: skip
+            -(-value_bits[coding.value] * capacity // 8),
+        )
         nbytes = coding.message_nbytes(n, capacity)
         assert nbytes == HEADER_BYTES + sum(-(-part // 8) * 8 for part in parts)
         assert nbytes % 8 == 0

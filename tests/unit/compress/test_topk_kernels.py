@@ -199,6 +199,6 @@ def test_updating_the_residual_in_place_gives_the_same_result(kernel, monkeypatc
     grads_SN = vectors("heavy", 5000, 3)
     monkeypatch.setattr(ErrorFeedback, "decay", 0.97)
     expected = feedback_steps(kernel, grads_SN, 50, 0.1)
-    monkeypatch.setattr(ErrorFeedback, "_overwrites_residual", True)
+    monkeypatch.setattr(ErrorFeedback, "overwrites_residual", True)
     monkeypatch.setattr(ErrorFeedback, "_unused_residual_buffer", None)
     assert feedback_steps(kernel, grads_SN, 50, 0.1) == expected
