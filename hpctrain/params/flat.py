@@ -452,7 +452,11 @@ class FlatModel:
         self, position: int, hook: Callable[[Tensor], None]
     ) -> RemovableHandle:
         """Call `hook(parameter)` when a backward pass has completed that parameter's gradient."""
-        handle: RemovableHandle = self.parameters[position].register_post_accumulate_grad_hook(hook)
+        parameter = self.parameters[position]
+        is_trained = parameter.requires_grad
+        parameter.requires_grad_(True)  # torch refuses a hook while a script has it frozen
+        handle: RemovableHandle = parameter.register_post_accumulate_grad_hook(hook)
+        parameter.requires_grad_(is_trained)
         return handle
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:

@@ -376,6 +376,20 @@ class GradientReducer(LoopExchange):
             parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
         self._rebuild_grad_exchange(parameters)
 
+    def restore_buckets(self, saved: State) -> None:
+        super().restore_buckets(saved)
+        # Top-k's residuals cover the layers that the loop had unfrozen by then. The optimizer must
+        # have them already, because the rule for Adam needs their momentum.
+        names = set(str(saved.counters.get("layout", "")).split(","))
+        trained = {p for given in self._update_hooks.given for p in optimizer_params(given)}
+        missing = trained - self._bucketed
+        unfrozen = [
+            p for name, p in self.module.named_parameters() if name in names and p in missing
+        ]
+        if unfrozen:
+            self.exchange.close()
+            self._build_grad_exchange([*self.flat.parameters, *unfrozen])
+
     def load_error_feedback_state(self, state: State) -> None:
         super().load_error_feedback_state(state)
         self.enable_grad_sync()
