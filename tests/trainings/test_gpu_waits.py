@@ -65,6 +65,7 @@ class Waits:
 
 
 BUCKETS = {"kind": "topk", "bucket_mib": 0.001, **SPARSE}
+COMPACT = {"algorithm": "owner", "index": "elias_fano", "values": "log4"}
 INT4 = {"wire_dtype": "int4", "bucket_mib": 0.001}
 OWN = {"kind": "torch.optim:RMSprop"}
 ADAMW = {"kind": "adamw"}
@@ -89,6 +90,8 @@ def waits(monkeypatch):
         ({"exchange": BUCKETS}, 1),
         ({"exchange": BUCKETS | {"algorithm": "owner"}}, 2),
         ({"exchange": BUCKETS | {"algorithm": "owner"}, "optimiser": ADAMW}, 2),
+        ({"exchange": BUCKETS | COMPACT, "optimiser": ADAMW}, 2),
+        ({"exchange": BUCKETS | COMPACT | {"dense_steps": 25}, "optimiser": ADAMW}, 2),
         ({"exchange": BUCKETS | {"algorithm": "exclusive"}}, 3),
         ({"exchange": BUCKETS | {"tune": {"cost": "bits"}}}, 2),
         ({"exchange": INT4}, 0),
@@ -97,7 +100,7 @@ def waits(monkeypatch):
     ],
     ids=[
         *("dense", "clipped", "sharded", "both", "own", "goodput", "metric"),
-        *("topk", "owner", "rule for Adam", "exclusive", "tuned"),
+        *("topk", "owner", "rule for Adam", "compact", "dense start", "exclusive", "tuned"),
         *("int4", "int4 and clipped", "int4 and sharded"),
     ],
 )
