@@ -105,21 +105,12 @@ class TrainingContext:
         self.watchdog = watchdog
         self.run_manager = run_manager
         self.device = flat.params_P.device
-        checkpoint = run_manager.resume_checkpoint
-        stored = load_checkpoint_scalars(checkpoint.path) if checkpoint else None
-        node_defaults = self._prepare_node_defaults(stored)
-        self._choose_buckets_and_groups(RankGroupResolver(comm, config.topology.groups), stored)
-        scopes = self._scopes["exchange"]
+        node_defaults = self._restore_or_make_choices()
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
+            scopes, sizing = self._scopes["exchange"], self._bucket_sizing
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
-                config,
-                comm,
-                flat,
-                scopes,
-                self._bucket_sizing,
-                self.exchange_connections,
-                node_defaults,
+                config, comm, flat, scopes, sizing, self.exchange_connections, node_defaults
             )
             self.clipping = ResidualClipping(self.exchange)
             train, probe = split_off_comparison_samples(config, data)
@@ -146,9 +137,8 @@ class TrainingContext:
         self.measurement = self._build_grad_noise_monitor()
         self.batch_controller = self._build_batch_controller(train)
         micro_batch = config.batch.micro_for(comm.size)
-        prefetch = config.data.prefetch
         self.loader = PrefetchingLoader(
-            train, sampler, micro_batch, prefetch, self.device, data.processes
+            train, sampler, micro_batch, config.data.prefetch, self.device, data.processes
         )
         self.warnings: list[str] = []
         """The warnings about the model and its batches, which rank 0 logs at the start."""
@@ -315,6 +305,14 @@ class TrainingContext:
             "measurement": self.measurement,
             "random": self.rng,
         }
+
+    def _restore_or_make_choices(self) -> NodeDefaults:
+        """Choose what a run keeps from its start, and return top-k's part of that."""
+        checkpoint = self.run_manager.resume_checkpoint
+        stored = load_checkpoint_scalars(checkpoint.path) if checkpoint else None
+        scopes = RankGroupResolver(self.comm, self.config.topology.groups)
+        self._choose_buckets_and_groups(scopes, stored)
+        return self._prepare_node_defaults(stored)
 
     def _prepare_node_defaults(self, stored: dict[str, State] | None) -> NodeDefaults:
         """Return top-k's choice of a resumed run, or tell it the length of a new one."""

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from safetensors.torch import load_file
+
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -25,16 +27,16 @@ class Trained:
 
     def saved(self) -> list[int]:
         """The steps of which there are checkpoints."""
-        names = [checkpoint.name for checkpoint in (self.folder / "checkpoints").iterdir()]
+        names = [path.name for path in (self.folder / "checkpoints").iterdir()]
         return sorted(int(name.removeprefix("step-")) for name in names)
 
     def left_at(self, step: int, to: Path) -> Path:
         """A copy of the folder as a kill after the checkpoint of `step` had left it."""
         shutil.copytree(self.folder, to)
         kept = f"step-{step:08d}"
-        for checkpoint in (to / "checkpoints").iterdir():
-            if checkpoint.name > kept:
-                shutil.rmtree(checkpoint)
+        for path in (to / "checkpoints").iterdir():
+            if path.name > kept:
+                shutil.rmtree(path)
         assert (to / "checkpoints" / kept).is_dir()
         return to
 
@@ -58,3 +60,19 @@ def trained(tree: dict[str, Any], node_of: list[int]) -> Trained:
         )
         _RUNS[key] = Trained(folder, outcomes)
     return _RUNS[key]
+
+
+def checkpoint(folder: Path, step: int) -> Path:
+    return folder / f"checkpoints/step-{step:08d}"
+
+
+def assert_equal_checkpoints(first: Path, second: Path, step: int) -> None:
+    names = {path.name for path in checkpoint(first, step).glob("*.safetensors")}
+    assert names == {path.name for path in checkpoint(second, step).glob("*.safetensors")}
+    for name in names:
+        first_tensors, other = (
+            load_file(checkpoint(folder, step) / name) for folder in (first, second)
+        )
+        assert first_tensors.keys() == other.keys()
+        for key in first_tensors:
+            assert first_tensors[key].numpy().tobytes() == other[key].numpy().tobytes(), (name, key)

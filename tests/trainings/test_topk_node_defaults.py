@@ -26,8 +26,7 @@ from hpctrain.trainer.trainer_builder import (
 from hpctrain.transport.threads import run_threads
 from tests.support.golden_run import MLP
 from tests.support.recorded import lines, losses
-from tests.support.trained import trained
-from tests.trainings.test_topk_resume import assert_equal_checkpoints
+from tests.support.trained import assert_equal_checkpoints, trained
 
 TOPK = {"kind": "topk", "dense_below": 300}
 TREE = MLP | {

@@ -22,7 +22,7 @@ from hpctrain.trainer.trainer_builder import (
 )
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.golden_run import MLP, step_losses
-from tests.support.trained import trained
+from tests.support.trained import assert_equal_checkpoints, checkpoint, trained
 
 TOPK = {"kind": "topk", "density": 0.05, "dense_below": 200, "bucket_mib": 0.003}
 RULE = {"kind": "sgd", "momentum": 0.9, "nesterov": True, "weight_decay": 1e-4, "clip_norm": 1.0}
@@ -50,10 +50,6 @@ def train(tree: dict[str, Any], node_of: list[int], folder: Path, resume: str = 
 
     for outcome in run_threads(len(node_of), rank_program, node_of=node_of):
         assert outcome.complete
-
-
-def checkpoint(folder: Path, step: int) -> Path:
-    return folder / f"checkpoints/step-{step:08d}"
 
 
 def written(folder: Path, step: int, name: str) -> np.ndarray:
@@ -100,18 +96,6 @@ def assert_equal_sums(result: np.ndarray, expected: np.ndarray) -> None:
     result, expected = (np.pad(v, (0, length - len(v))) for v in (result, expected))
     assert np.abs(expected).max() > 1e-3
     np.testing.assert_allclose(result, expected, rtol=0, atol=1e-6 * np.abs(expected).max())
-
-
-def assert_equal_checkpoints(first: Path, second: Path, step: int) -> None:
-    names = {path.name for path in checkpoint(first, step).glob("*.safetensors")}
-    assert names == {path.name for path in checkpoint(second, step).glob("*.safetensors")}
-    for name in names:
-        first_tensors, other = (
-            load_file(checkpoint(folder, step) / name) for folder in (first, second)
-        )
-        assert first_tensors.keys() == other.keys()
-        for key in first_tensors:
-            assert first_tensors[key].numpy().tobytes() == other[key].numpy().tobytes(), (name, key)
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,11 @@ A block has 2^bits elements, and block b belongs to part b modulo the number of 
 from __future__ import annotations
 
 import numpy as np
-from numba import int64, types, uint64
+from numba import float32, int64, types, uint32, uint64
 
 from hpctrain.compress.kernel_cache import kernel
-from hpctrain.compress.topk.select_numba import FLOATS, INDICES, INTEGERS
+
+FLOATS, INDICES, INTEGERS = float32[::1], uint32[::1], int64[::1]
 
 
 @kernel(types.Tuple((INTEGERS, INTEGERS, INTEGERS, FLOATS))(INDICES, FLOATS, int64, int64, int64))

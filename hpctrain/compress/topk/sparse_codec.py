@@ -30,7 +30,6 @@ from typing import Literal
 import numpy as np
 import torch
 
-from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.select import SparseEntries
 
 IndexFormat = Literal["uint32", "block16", "elias_fano", "none"]
@@ -150,7 +149,7 @@ class SparseMessageHeader:
 class SparseMessageBuffer:
     """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
 
-    `split_into_slots` creates it, or a subclass for the compact formats.
+    `sparse_codec_compact.split_into_slots` creates it, or a subclass for the compact formats.
 
     Args:
         memory: uint8, at least `coding.message_nbytes(n, capacity)` long, aligned to 8 bytes.
@@ -319,26 +318,6 @@ class SparseMessageBuffer:
         body_sum = int(self._body.sum(dtype=np.uint32))
         stored_checksum = int(self._header_ints[_CHECKSUM])
         return (header_sum + body_sum - stored_checksum) & _UINT32_MASK
-
-
-def split_into_slots(
-    memory: np.ndarray,
-    size: int,
-    n: int,
-    capacity: int,
-    coding: SparseEncoding,
-    kernel: ChosenKernel = "numpy",
-) -> list[SparseMessageBuffer]:
-    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank."""
-    nbytes = coding.message_nbytes(n, capacity)
-    slots = [memory[i * nbytes :] for i in range(size)]
-    if not coding.is_compact:
-        return [SparseMessageBuffer(slot, n, capacity, coding) for slot in slots]
-    # That module builds on this one.
-    from hpctrain.compress.topk.sparse_codec_compact import CompactMessageBuffer, make_ragged_codec
-
-    codec = make_ragged_codec(n, capacity, coding, kernel)
-    return [CompactMessageBuffer(slot, codec) for slot in slots]
 
 
 def seal_messages(

@@ -117,3 +117,20 @@ class CompactMessageBuffer(SparseMessageBuffer):
     def _decode_body(self) -> tuple[np.ndarray, np.ndarray]:
         _, indices_K, values_K = self._codec.decode(self._message[None])
         return indices_K, values_K[:0] if self.coding.value == "none" else values_K
+
+
+def split_into_slots(
+    memory: np.ndarray,
+    size: int,
+    n: int,
+    capacity: int,
+    coding: SparseEncoding,
+    kernel: ChosenKernel = "numpy",
+) -> list[SparseMessageBuffer]:
+    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank."""
+    nbytes = coding.message_nbytes(n, capacity)
+    slots = [memory[i * nbytes :] for i in range(size)]
+    if not coding.is_compact:
+        return [SparseMessageBuffer(slot, n, capacity, coding) for slot in slots]
+    codec = make_ragged_codec(n, capacity, coding, kernel)
+    return [CompactMessageBuffer(slot, codec) for slot in slots]

@@ -107,9 +107,10 @@ class _HostSlices:
     def add(self, received: np.ndarray, indices: Sequence[int]) -> None:
         """Add equally many consecutive messages to each of these slices."""
         for index, messages in zip(indices, np.split(received, len(indices)), strict=True):
-            for message in messages if index < len(self._slices) else ():
+            if index < len(self._slices):
                 slice_W = self._slices[index]
-                self._codec.decode_and_add(self._trim(message, slice_W), slice_W)
+                for message in messages:
+                    self._codec.decode_and_add(self._trim(message, slice_W), slice_W)
 
     def finish(self, messages_MB: np.ndarray, sum_N: Tensor) -> bool:
         """Decode all slices' sums, and return True if they are finite."""

@@ -22,8 +22,8 @@ from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
-    split_into_slots,
 )
+from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 

@@ -14,11 +14,10 @@ from hpctrain.compress.topk.sparse_codec import (
     SparseMessageBuffer,
     SparseMessageHeader,
     seal_messages,
-    split_into_slots,
     validate_messages,
 )
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
-from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
+from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec, split_into_slots
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu

@@ -19,8 +19,8 @@ from hpctrain.compress.topk.sparse_codec import (
     SparseMessageBuffer,
     SparseMessageHeader,
     ValueFormat,
-    split_into_slots,
 )
+from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
 
 INDEX: tuple[IndexFormat, ...] = get_args(IndexFormat)
 VALUE: tuple[ValueFormat, ...] = get_args(ValueFormat)

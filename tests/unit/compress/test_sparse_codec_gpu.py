@@ -13,11 +13,11 @@ from hpctrain.compress.topk.sparse_codec import (
     SparseEncoding,
     SparseMessageHeader,
     seal_messages,
-    split_into_slots,
     sum_headers,
     validate_messages,
 )
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
+from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
 
 N = 200_000

@@ -59,6 +59,14 @@ def files() -> list[str]:
     return sorted(str(path) for path in Path().rglob("*") if path.is_file())
 
 
+def test_a_job_gets_its_file_without_the_keys_that_topk_chooses(submit):
+    tables = 'data.kind = "digits"\nmodel.kind = "mlp"\nlr.base = 0.01\ntrain.steps = 9\n'
+    Path("mine.toml").write_text(tables + 'optimizer.kind = "adamw"\nexchange.kind = "topk"\n')
+    assert submit("mine.toml", *SLURM, "--nodes", "4", "--time", "4h")[0] == 0
+    copies = [Path(name).read_text() for name in files() if name.endswith((".toml", ".sh"))]
+    assert not any("density" in text or "block16" in text for text in copies)
+
+
 def test_the_job_script_is_saved_and_submitted(submit, fakes):
     code, out, err = submit(CONFIG, *SLURM, "--nodes", "4", "--time", "4h")
     assert (code, err) == (0, "")
