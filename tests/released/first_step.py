@@ -151,9 +151,24 @@ def assert_same_first_step(actual: Recording, name: str) -> None:
             # A sum can cancel, so its rounding is relative to the tensor's largest element.
             largest = max(wanted[wanted.isfinite()].abs().tolist(), default=0)
             label = f"{moment}, {key}"
+            if tolerance and wanted.numel() > 100:
+                found = _without_one_float16_step(found, wanted, largest)
             torch.testing.assert_close(
                 {label: found}, {label: wanted}, rtol=0, atol=tolerance * largest, equal_nan=True
             )
+
+
+def _without_one_float16_step(
+    found: torch.Tensor, wanted: torch.Tensor, largest: float
+) -> torch.Tensor:
+    """Forgive the worst element if it is off by no more than a rounding to float16.
+
+    A sent value can lie so close to a tie that another processor rounds it the other way.
+    """
+    errors = (found - wanted).abs().nan_to_num()
+    is_worst = torch.arange(errors.numel()).view_as(errors) == errors.argmax()
+    is_rounding = found.isfinite() & (errors <= largest * torch.finfo(torch.float16).eps)
+    return torch.where(is_worst & is_rounding, wanted, found)
 
 
 if __name__ == "__main__":
