@@ -8,9 +8,12 @@ from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS
+from hpctrain.errors import warn_user
+from hpctrain.models.loss_probe import describe_compared_samples
 from hpctrain.trainer import memory_report, trainer_builder
 from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
+from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -44,12 +47,24 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = N
             ctx = trainer.ctx
             accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))
             lines = memory_report.format_memory_report(ctx, ranks)
+            _warn_about_loss(ctx, run, share)
             return lines + _describe_checkpoint(run, ctx.flat.n_params, ranks, nodes or ranks)
 
     try:
         return run_threads(1, measure)[0]
     except RankError as error:
         raise error.__cause__ or error from None
+
+
+def _warn_about_loss(ctx: TrainingContext, run: Run, share: int) -> None:
+    """Print the mistakes of a model's own loss, which has just made a pass on `share` samples."""
+    module = ctx.flat.module
+    warnings = [ctx.loss_terms.warning]
+    pass_size = min(run.batch.micro_batch or share, share)
+    if hasattr(module, "per_sample_loss") and pass_size < run.batch.largest:
+        warnings.append(describe_compared_samples(module, ctx.data.train, pass_size))
+    for warning in filter(None, warnings):
+        warn_user(f"warning: {warning}")
 
 
 def _describe_checkpoint(run: Run, n_params: int, ranks: int, nodes: int) -> list[str]:

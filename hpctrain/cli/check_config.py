@@ -20,7 +20,8 @@ def check(
         typer.Option(
             min=1,
             max=MAX_COUNT,
-            help="Also estimate memory and checkpoint size for this many ranks; reads the data.",
+            help="Also estimate memory and checkpoint size for this many ranks, and test a custom "
+            "loss; reads the data.",
         ),
     ] = None,
     nodes: Annotated[

@@ -159,16 +159,10 @@ class ControlPlane:
         comm: All ranks.
         replicas: The groups of ranks that hold identical parameters.
         asynchronous: True if replicas make different numbers of steps.
-        n_terms: The number of further terms of the loss, which are summed like it.
     """
 
     def __init__(
-        self,
-        comm: Communicator,
-        replicas: ReplicaLayout,
-        *,
-        asynchronous: bool = False,
-        n_terms: int = 0,
+        self, comm: Communicator, replicas: ReplicaLayout, *, asynchronous: bool = False
     ) -> None:
         self.asynchronous = asynchronous
         # This rank's values of the last step, and the same reduced over its replica.
@@ -177,8 +171,8 @@ class ControlPlane:
         self._replica_sums = SummedStepStats()
         self._replica_maxima = MaxReducedFlags()
 
-        self._replica_message = LockstepStatsAllreduce(replicas.replica_comm.duplicate(), n_terms)
-        self._world_message = StepStatsAllreduce(comm.duplicate(), n_terms)
+        self._replica_message = LockstepStatsAllreduce(replicas.replica_comm.duplicate())
+        self._world_message = StepStatsAllreduce(comm.duplicate())
         self.reduces_every_step = replicas.n_replicas == 1
         """True if all ranks train one copy of the model, and all-reduce the loss at every step."""
         self._accumulated = SummedStepStats()
@@ -189,6 +183,10 @@ class ControlPlane:
         self.covered_steps: tuple[int, int] | None = None
         """The first and last step of the newest sums, if these arrive an interval late."""
         self._poller = StopRequestAllreducer(self._world_message, synchronous=False)
+
+    def make_room_for_terms(self, n_terms: int) -> None:
+        """Let the next all-reduces carry this many further terms of the loss. Local."""
+        self._replica_message.terms_length = self._world_message.terms_length = 1 + 2 * n_terms
 
     def start_allreduce(self, sums: SummedStepStats, maxima: MaxReducedFlags) -> None:
         """Start a non-blocking all-reduce of this step's loss, counters and stop request.

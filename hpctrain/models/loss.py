@@ -51,6 +51,7 @@ def per_sample_loss(
     compiles: bool = False,
     on_errors: OnErrors | None = None,
     on_terms: OnTerms | None = None,
+    on_result: Callable[[Any], None] | None = None,
 ) -> tuple[Tensor, Tensor]:
     """Run the forward pass and return each sample's loss and correctness.
 
@@ -67,6 +68,7 @@ def per_sample_loss(
             outputs in their own dtype and allocates nothing of their size except the gradient.
         on_errors: Receives a regression's errors (B, n_outputs), which are 0 at gaps, and targets.
         on_terms: Receives the other entries of a custom loss's dictionary, if there are any.
+        on_result: Receives what a custom loss has returned, once it is known to be valid.
 
     Returns:
         loss_B, differentiable and in the parameters' dtype even under autocast, and correct_B in
@@ -86,6 +88,8 @@ def per_sample_loss(
         loss_B, correct_B, terms = split_custom_loss(returned, len(inputs), dtype, counts)
         if terms and on_terms:
             on_terms(terms)
+        if on_result:
+            on_result(returned)
         return loss_B, correct_B
     if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(

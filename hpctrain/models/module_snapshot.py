@@ -26,6 +26,10 @@ _MAX_SEARCHED_ITEMS = 1000
 _LIBRARY_FOLDERS = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
 
 
+class SnapshotError(Exception):
+    """The state of a model could not be saved or restored."""
+
+
 @contextmanager
 def preserve_generators() -> Iterator[None]:
     """Restore the global generators of Python, NumPy and torch after the block."""
@@ -46,14 +50,26 @@ def preserve_module(module: nn.Module) -> Iterator[Callable[[], list[str]]]:
 
     Yields:
         A function that returns the present states of the module's own generators.
+
+    Raises:
+        SnapshotError: The block has not run, or all but a part of the state was restored.
     """
-    snapshot = _Snapshot(module)
+    try:
+        snapshot = _Snapshot(module)
+    except Exception as error:
+        raise SnapshotError(f"the model's state could not be saved: {error!r}") from error
     try:
         with preserve_generators():
             yield lambda: [_serialize(read()) for read in snapshot.generator_readers]
     finally:
+        failure = None
         for restore in snapshot.restorers:
-            restore()
+            try:
+                restore()
+            except Exception as error:
+                failure = error
+        if failure:
+            raise SnapshotError(f"the model's state could not be restored: {failure!r}")
 
 
 class _Snapshot:
@@ -67,7 +83,10 @@ class _Snapshot:
         self._buffers = {id(buffer) for buffer in module.buffers()}
         self._copied_bytes = 0
         self._package = type(module).__module__.partition(".")[0]
-        self._add(module)
+        # Linked objects can be nested more deeply than Python's calls.
+        self._pending: deque[object] = deque([module])
+        while self._pending:
+            self._add(self._pending.popleft())
         for value in list(
             getattr(sys.modules.get(type(module).__module__), "__dict__", {}).values()
         ):
@@ -87,22 +106,25 @@ class _Snapshot:
             if not isinstance(value, tuple):
                 self.restorers.append(partial(_restore_items, value, items))
             if len(items) <= _MAX_SEARCHED_ITEMS:
-                for item in items:  # a dictionary's are pairs of a key and a value
-                    self._add(item)
+                self._pending += items  # a dictionary's are pairs of a key and a value
         elif isinstance(value, nn.Module | SimpleNamespace | Optimizer) or self._is_users(value):
-            self._add(vars(value))
+            self._pending.append(vars(value))
         else:
             self._add_generator(value)
         if isinstance(value, nn.Module):  # a long list of layers is not searched above
-            for part in (*value.children(), *value.buffers(recurse=False)):
-                self._add(part)
+            self._pending += (*value.children(), *value.buffers(recurse=False))
 
     def _add_tensor(self, tensor: Tensor) -> None:
-        if tensor.layout != torch.strided or tensor.is_meta or nn.parameter.is_lazy(tensor):
+        is_supported = tensor.layout == torch.strided or tensor.is_nested
+        if not is_supported or tensor.is_meta or nn.parameter.is_lazy(tensor):
             return
-        is_copied = id(tensor) in self._buffers or self._may_copy(tensor.nbytes)
+        n_bytes = tensor.numel() * tensor.element_size()
+        is_copied = id(tensor) in self._buffers or self._may_copy(n_bytes)
         values = tensor.detach().clone() if is_copied else None
-        self.restorers.append(partial(_restore_tensor, tensor, tensor.data, values))
+        if not (tensor.is_quantized or tensor.is_nested):
+            self.restorers.append(partial(_restore_tensor, tensor, tensor.data, values))
+        elif values is not None:  # such tensors cannot be compared
+            self.restorers.append(partial(tensor.detach().copy_, values))
 
     def _add_generator(self, value: Any) -> None:
         read: Any

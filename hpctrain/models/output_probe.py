@@ -19,9 +19,10 @@ from torch.overrides import TorchFunctionMode
 
 from hpctrain.compat import torch_compat
 from hpctrain.data.spec import Spec
+from hpctrain.errors import warn_user
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
-from hpctrain.models.module_snapshot import preserve_module
+from hpctrain.models.module_snapshot import SnapshotError, preserve_module
 
 _log = logging.getLogger(__name__)
 
@@ -80,6 +81,9 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
             with preserve_module(module), force_eager_mode(), index_check:
                 first = _compute_outputs(module, shape, spec.input_dtype)
                 second = _compute_outputs(module, shape, spec.input_dtype)
+        except SnapshotError as error:
+            warn_user(f"warning: hpctrain.load will skip its check of this model, because {error}")
+            return None
         except Exception as error:  # a user's model need not accept a made-up input
             _log.info("the model takes no probe input of shape %s: %r", shape, error)
             continue

@@ -24,7 +24,7 @@ from hpctrain.models.loss import (
     custom_loss_args,
     to_original_units,
 )
-from hpctrain.models.module_snapshot import preserve_module
+from hpctrain.models.module_snapshot import SnapshotError, preserve_module
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import list_validation_indices, read_observed_targets
 from hpctrain.transport.communicator import Communicator
@@ -122,6 +122,8 @@ def describe_metrics_memory(ctx: TrainingContext) -> str:
             module.eval()
             inputs, targets = (part.to(ctx.device) for part in samples.batch(rows, epoch=0))
             pair = [_compute_model_outputs(module, inputs, targets), _select_targets(targets)]
+    except SnapshotError as error:
+        return f"the check of the memory for evaluate.metrics was skipped, because {error}"
     except Exception:  # noqa: BLE001 - it recurs in the first validation, with a better message
         return ""
     tensors = [leaf for leaf in iter_leaves(pair) if isinstance(leaf, Tensor)]

@@ -10,7 +10,14 @@ from shlex import quote
 from typing import Any, TypeVar
 
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
-from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, ConfigError, UsageError, WriteError
+from hpctrain.errors import (
+    EXIT_COMPLETE,
+    EXIT_STOPPED,
+    ConfigError,
+    UsageError,
+    WriteError,
+    warn_user,
+)
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
@@ -210,6 +217,8 @@ def _dry_run_one_batch(trainer: Trainer) -> list[str]:
     decision = ctx.batch_controller.next_batch_size(ctx.clock).decision
     batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
     accumulate_gradients(ctx, batch)
+    if ctx.loss_terms.warning and ctx.comm.rank == 0:
+        warn_user(f"warning: {ctx.loss_terms.warning}")
     return [
         f"dry run   one training batch of {batch.batch_global} samples and a validation batch ran; "
         "no file was written",

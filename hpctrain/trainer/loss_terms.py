@@ -5,47 +5,85 @@ Like the loss, they are divided by the number of tokens if the model has a metho
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import chain
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpctrain.models.custom_loss import LossTerms
 from hpctrain.transport.communicator import Communicator
 
+_SECOND_VALUE = (
+    "the second value that per_sample_loss returns is logged as the accuracy and is not trained, "
+    "but it {}. To train and log several terms, return a dictionary such as "
+    '{{"loss": first + second, "second": second}}'
+)
+
 
 class TrainingTerms:
-    """Sums a step's terms on the device, for the all-reduce that carries the loss. Local.
+    """Sums a step's terms on the device, for the all-reduce that carries the loss.
 
-    Args:
+    Their names come from the real steps. Only `agree_on_names` is collective.
+
+    Attributes:
         names: The terms that the all-reduce has room for, identical on all ranks.
-        device: The model's device.
+        is_first_step: True until a model with its own loss has made a step in this job.
+        warning: A mistake that the first step has shown, or "".
     """
 
-    def __init__(self, names: Sequence[str], device: torch.device) -> None:
-        self.names = list(names)
-        self.unknown_names: set[str] = set()
-        """The terms that the loss did not return when it was probed."""
-        self._sums_T2 = torch.zeros(len(names), 2, dtype=torch.float64, device=device)
+    def __init__(self, module: nn.Module, device: torch.device) -> None:
+        self.names: list[str] = []
+        self.is_first_step = hasattr(module, "per_sample_loss")
+        self.warning = ""
+        # With `counts`, the accuracy of a sample is its number of correct tokens.
+        self._max_accuracy = math.inf if hasattr(module, "counts") else 1.0
+        self._zero_2 = torch.zeros(2, dtype=torch.float64, device=device)
+        self._sums: dict[str, Tensor] = {}
+        """The sum and the weight of each term of this step, as (2,) tensors."""
+        self.new_names: dict[str, None] = {}
+        """The terms that this rank has seen since the ranks last agreed, in their order."""
+
+    def inspect_result(self, returned: Any) -> None:
+        """Note if the second value of the loss's pair is no accuracy. This waits for a GPU."""
+        correct_B = returned[1] if isinstance(returned, tuple) else None
+        if correct_B is not None and correct_B.requires_grad:
+            self.warning = _SECOND_VALUE.format("has a gradient, as a term of the loss would")
+        elif correct_B is not None and ((correct_B < 0) | (correct_B > self._max_accuracy)).any():
+            self.warning = _SECOND_VALUE.format("lies outside 0 to 1")
 
     def add(self, terms: LossTerms, scale: float, weight: float) -> None:
         """Add a pass's terms times `scale`, and the pass's `weight` in the mean."""
-        self.unknown_names.update(terms.keys() - self.names)
-        for row, name in enumerate(self.names):
-            if name in terms:
-                self._sums_T2[row, 0] += terms[name].sum() * scale
-                self._sums_T2[row, 1] += weight
+        for name, term_B in terms.items():
+            if name not in self.names:
+                self.new_names[name] = None
+            if name not in self._sums:
+                self._sums[name] = self._zero_2.clone()
+            self._sums[name][0] += term_B.sum() * scale
+            self._sums[name][1] += weight
 
-    def pop_sums(self) -> Tensor:
-        """Return each term's sum and weight as one (2 T,) vector, and start again from zero."""
-        sums_T2 = self._sums_T2
-        self._sums_T2 = torch.zeros_like(sums_T2)
-        return sums_T2.flatten()
+    def agree_on_names(self, comm: Communicator) -> None:
+        """Append the new names of all ranks to `names`, and share the warning. Collective."""
+        names, warnings = zip(
+            *comm.allgather_json([list(self.new_names), self.warning]), strict=True
+        )
+        self.names = list(dict.fromkeys(chain(self.names, *names)))
+        self.warning = max(warnings)
+        self.new_names = {}
+        self.is_first_step = False
+
+    def pop_sums(self) -> list[Tensor]:
+        """Return the (2,) sum and weight for each of `names`, and start again from zero."""
+        sums = [self._sums.get(name, self._zero_2) for name in self.names]
+        self._sums = {}
+        return sums
 
     def name_means(self, sums: Sequence[float]) -> dict[str, float]:
-        """Return the means by name, from the all-reduced result of `pop_sums`."""
-        rows = zip(self.names, sums[::2], sums[1::2], strict=False)
+        """Return the means by name, from the all-reduced `SummedStepStats.terms`."""
+        rows = zip(self.names, sums[1::2], sums[2::2], strict=False)
         return {name: total / weight for name, total, weight in rows if weight}
 
 

@@ -71,10 +71,10 @@ class StepLogger:
         ctx = self._ctx
         totals = self._ctx.totals
         yield from (*ctx.sync_rules.collect_warnings(), *ctx.measurement.collect_warnings())
-        if ctx.loss_terms.unknown_names:
+        if ctx.loss_terms.new_names and ctx.control_plane.asynchronous:
             yield (
                 "some entries of the dictionary of per_sample_loss are not logged for training, "
-                "because its first call lacked them; return the same keys in every call"
+                "because the first step lacked them; return the same keys in every call"
             )
         if sums and sums.left_out:
             yield "replicas skip updates whose loss or gradient is inf or NaN"

@@ -51,6 +51,7 @@ class StepRunner(ABC):
         self._ctx = ctx
         self._step_logger = StepLogger(ctx)
         self._created_s = time.monotonic()
+        self._has_own_loss = hasattr(ctx.flat.module, "per_sample_loss")
         self._needs_grad_norm = ctx.device.type == "cuda" and ctx.config.exchange.exact
         """True if only the norm of the reduced gradient reveals inf and NaN in it."""
 
@@ -112,8 +113,12 @@ class StepRunner(ABC):
             loss_sums = torch.stack(losses).sum(0)
         else:
             loss_sums = ctx.flat.grads_P.new_zeros(2).double()  # no loss, no correct answer
-        if ctx.loss_terms.names:
-            loss_sums = torch.cat([loss_sums, ctx.loss_terms.pop_sums()])
+        if ctx.loss_terms.is_first_step:
+            self._agree_on_terms()
+            if ctx.loss_terms.warning:
+                ctx.logger.warn(ctx.clock, ctx.loss_terms.warning)
+        if term_sums := ctx.loss_terms.pop_sums():
+            loss_sums = torch.cat([loss_sums, *term_sums])
         ctx.measurement.end_backward(batch, loss_sums)
         # Undo the regularizers' and the exchange's parameter shifts in reverse order.
         ctx.regularizers.restore_parameters()
@@ -122,6 +127,12 @@ class StepRunner(ABC):
         if ctx.anomalies:
             ctx.anomalies.end_own_work()
         ctx.send_watchdog_heartbeat("exchange")
+
+    def _agree_on_terms(self) -> None:
+        """Make room in the all-reduce for the terms that any rank has seen. Collective."""
+        ctx = self._ctx
+        ctx.loss_terms.agree_on_names(ctx.comm)
+        ctx.control_plane.make_room_for_terms(len(ctx.loss_terms.names))
 
     def _optimizer_step(
         self, lr: float, batch: RankBatch, unused: Sequence[int], norm_sq: Tensor | None = None
@@ -154,7 +165,7 @@ class StepRunner(ABC):
             ctx.totals,
             loss=loss,
             correct=correct,
-            terms=tuple(terms),
+            terms=(bool(ctx.loss_terms.new_names), *terms) if self._has_own_loss else (),
             samples=samples,
             steps_done=ctx.clock.local_step + 1,
             samples_done=ctx.clock.local_samples + samples,
@@ -189,6 +200,9 @@ class StepRunner(ABC):
             ctx.clock.set_from_allreduced_counts(sums.steps_done, sums.samples_done, ctx.comm.size)
             ctx.measurement.adjust_measuring_interval(sums)
             ctx.batch_controller.record_loss_and_step_times(ctx.clock.step, sums)
+            # Asynchronous ranks never meet again, so they keep the terms of their first step.
+            if any(sums.terms[:1]) and not ctx.control_plane.asynchronous:
+                self._agree_on_terms()
         has_non_finite = sums is not None and (sums.non_finite or sums.left_out)
         if has_non_finite and not ctx.sync_rules.recovers_non_finite_params:
             # The checkpoint that is being written is the last good one, so it must complete.
@@ -433,9 +447,16 @@ def _backward_micro_batch(
     """
     module = ctx.flat.module
     terms: LossTerms = {}
+    inspect = ctx.loss_terms.inspect_result if ctx.loss_terms.is_first_step else None
     with ctx.autocast():
         loss_B, correct_B = per_sample_loss(
-            module, ctx.spec, inputs, targets, compiles=ctx.compiles_loss, on_terms=terms.update
+            module,
+            ctx.spec,
+            inputs,
+            targets,
+            compiles=ctx.compiles_loss,
+            on_terms=terms.update,
+            on_result=inspect,
         )
     if not loss_B.requires_grad:
         raise ConfigError(

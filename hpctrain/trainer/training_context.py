@@ -40,7 +40,6 @@ from hpctrain.exchange.residual_clipping import ResidualClipping
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import per_sample_loss
-from hpctrain.models.loss_probe import probe_loss
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
@@ -142,8 +141,8 @@ class TrainingContext:
         )
         self.warnings: list[str] = []
         """The warnings about the model and its batches, which rank 0 logs at the start."""
-        self.loss_terms = self._probe_loss()
-        self.control_plane = self._build_control_plane()
+        self.loss_terms = TrainingTerms(flat.module, self.device)
+        self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
         seed = config.seed + self.replicas.replica_index
         self.regularizers = RegularizerChain(
             [(r.label, r.build(flat, seed)) for r in config.regulariser]
@@ -193,30 +192,6 @@ class TrainingContext:
             f"the last batch of an epoch has only {size} of {planned} samples. Batch normalization "
             f"gets poor statistics from so few, which can spoil the model; {remedy}"
         )
-
-    def _build_control_plane(self) -> ControlPlane:
-        """Build the all-reduce of the loss, with room for its terms. Collective."""
-        n_terms = len(self.loss_terms.names)
-        asynchronous = self.config.is_asynchronous
-        return ControlPlane(self.comm, self.replicas, asynchronous=asynchronous, n_terms=n_terms)
-
-    def _probe_loss(self) -> TrainingTerms:
-        """Try the model's own loss, note its warnings, and return the sums of its terms.
-
-        Collective if the model has such a loss.
-        """
-        module = self.flat.module
-        if not hasattr(module, "per_sample_loss"):
-            return TrainingTerms([], self.device)
-        batch = self.config.batch
-        share = max(batch.batch_global // self.comm.size, 1)
-        pass_size = min(batch.micro_for(self.comm.size) or share, share)
-        self.flat.train()
-        probe = probe_loss(
-            module, self.data, pass_size, self.autocast, is_split=pass_size < batch.largest
-        )
-        self.warnings += probe.warnings
-        return TrainingTerms(self.comm.broadcast_json(probe.term_names), self.device)
 
     def _fingerprint_data(self) -> str:
         """Return the hashes of the data files, which every checkpoint stores. Collective."""
@@ -411,27 +386,34 @@ class TrainingContext:
         """Return True if batch normalization fails on a batch of one sample. Local.
 
         It fails behind a dense layer or after global pooling, but not on an image with several
-        pixels. So the first sample is tried, which gives the same answer on all ranks. In
-        evaluation mode only layers without running statistics can fail.
+        pixels. So the first sample passes through the model in evaluation mode, which all ranks do
+        alike. Outside of training, only layers without running statistics can fail.
         """
-        if not any(training or layer.running_mean is None for layer in self._batchnorm_layers()):
+        self.flat.train()
+        layers = self._batchnorm_layers()
+        at_risk = [bn for bn in layers if (training and bn.training) or bn.running_mean is None]
+        if not at_risk:
             return False
+        has_one_value: dict[torch.nn.Module, bool] = {}
+
+        def observe(layer: torch.nn.Module, args: tuple[torch.Tensor, ...]) -> None:
+            has_one_value[layer] = any(x.numel() == x.shape[1] for x in args)
+            if has_one_value[layer] or len(has_one_value) == len(at_risk):
+                raise StopIteration  # the answer is known, and the loss may need more samples
+
         # A model that was compiled for a batch of one would be slower for all other batches.
-        with self.preserve_rng_and_buffers(), force_eager_mode(), torch.no_grad():
-            if training:
-                self.flat.train()
-            else:
-                self.flat.module.eval()
-            try:
-                inputs, targets = samples.batch(np.arange(1), epoch=0)
-                inputs = inputs.to(self.device)
-                targets = targets.to(self.device)
+        with self.preserve_rng_and_buffers(), force_eager_mode(), ExitStack() as hooks:
+            for layer in at_risk:
+                hooks.enter_context(layer.register_forward_pre_hook(observe))
+            self.flat.module.eval()
+            # Any other error recurs in the first step, with a better message.
+            with contextlib.suppress(Exception), torch.no_grad():
+                inputs, targets = (part.to(self.device) for part in samples.batch(np.arange(1), 0))
                 per_sample_loss(self.flat.module, self.spec, inputs, targets)
-            except ValueError as error:
-                return torch_compat.SINGLE_SAMPLE_ERROR in str(error)
-            except Exception:  # noqa: BLE001 - it recurs in the first step, with a better message
-                return False
-        return False
+        # A layer that only training reaches is taken to fail, unless all passes have one sample.
+        batch = self.config.batch
+        has_pairs = batch.batch_global >= 2 * self.comm.size and batch.micro_batch != 1
+        return any(has_one_value.get(layer, training and has_pairs) for layer in at_risk)
 
     def _build_grad_noise_monitor(self) -> GradientNoiseMonitor:
         """Build the monitor that estimates the gradient noise scale during training.

@@ -67,11 +67,18 @@ class SummedStepStats:
     steps_profiled: float = 0.0
     """Number of steps so far whose timings the profiler has distorted."""
     terms: tuple[float, ...] = ()
-    """The sum and the weight of each further term of this step's loss; empty counts as zeros."""
+    """For a model's own loss: 1 from a rank that has seen a new term, and then the sum and the
+    weight of each known term. A message pads these with zeros.
+    """
 
 
 _N_SUMS = len(fields(SummedStepStats)) - 1
 """The number of values in `SummedStepStats` before its `terms`."""
+
+
+def _list_sums(sums: SummedStepStats, terms_length: int) -> list[float]:
+    *values, terms = vars(sums).values()
+    return [*values, *terms, *[0.0] * (terms_length - len(terms))]
 
 
 @dataclass
@@ -106,12 +113,12 @@ class StepStatsAllreduce:
 
     Args:
         comm: A communicator that nothing else uses.
-        n_terms: The number of further terms of the loss.
     """
 
-    def __init__(self, comm: Communicator, n_terms: int = 0) -> None:
+    def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._sums = np.zeros(_N_SUMS + 2 * n_terms, dtype=np.float64)
+        self.terms_length = 0
+        """The room for `SummedStepStats.terms`, which all ranks must change at the same step."""
         self._maxima = np.zeros(_N_MAXIMA, dtype=np.float64)
         self._handles: dict[str, AsyncOpHandle] = {}
 
@@ -125,9 +132,7 @@ class StepStatsAllreduce:
 
     def start_sum_allreduce(self, sums: SummedStepStats) -> None:
         """Start a non-blocking all-reduce that sums losses, counts and timings. Collective."""
-        *values, terms = vars(sums).values()
-        self._sums[:_N_SUMS] = values
-        self._sums[_N_SUMS:] = terms or 0.0
+        self._sums = np.array(_list_sums(sums, self.terms_length), np.float64)
         self._handles["sums"] = self._comm.iallreduce(self._sums)
 
     def start_max_allreduce(self, maxima: MaxReducedFlags) -> None:
@@ -206,13 +211,12 @@ class LockstepStatsAllreduce:
 
     Args:
         comm: A communicator that nothing else uses.
-        n_terms: The number of further terms of the loss.
     """
 
-    def __init__(self, comm: Communicator, n_terms: int = 0) -> None:
+    def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flags_message = StepStatsAllreduce(comm)
-        self._message = np.zeros(_N_SUMS + 2 * n_terms + 2, dtype=np.float64)
+        self.terms_length = 0
         self._handle: AsyncOpHandle | None = None
         self._own_flags = MaxReducedFlags()
         self._max_flags = MaxReducedFlags()
@@ -221,8 +225,8 @@ class LockstepStatsAllreduce:
         """Start the all-reduce of this rank's values, without blocking. Collective."""
         seconds = flags.seconds if self._comm.rank == 0 else 0.0
         flags = replace(flags, seconds=0.0)
-        *values, terms = vars(sums).values()
-        self._message[:] = [*values, *terms, seconds, flags != self._own_flags]
+        values = [*_list_sums(sums, self.terms_length), seconds, flags != self._own_flags]
+        self._message = np.array(values, np.float64)
         self._own_flags = flags
         self._handle = self._comm.iallreduce(self._message)
 

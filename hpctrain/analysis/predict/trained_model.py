@@ -16,7 +16,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.hugging_face import set_class_names
-from hpctrain.models.module_snapshot import preserve_generators
+from hpctrain.models.module_snapshot import SnapshotError, preserve_generators
 from hpctrain.models.output_probe import OutputProbe
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
@@ -130,9 +130,10 @@ def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> None:
     try:
         deviation = probe.measure_deviation(module)
     except Exception as error:  # the user's code, which may need a GPU
+        cause = error if isinstance(error, SnapshotError) else f"it fails on the CPU: {error!r}"
         warn_user(
             f"warning: {folder}: the model could not be compared with the trained one, because "
-            f"it fails on the CPU: {error!r}"
+            f"{cause}"
         )
         return
     if deviation > probe.tolerance:

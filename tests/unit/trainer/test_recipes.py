@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
+from collections import Counter
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import ConfigError
+from hpctrain.models import loss_probe
 from hpctrain.trainer import custom_metrics
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.evaluator import Evaluator
@@ -29,12 +31,29 @@ pytestmark = pytest.mark.slow
 
 SAMPLES = 106
 NOISE = np.random.default_rng(0)
+PASSES = Counter()
+"""The number of training passes of each size, on all ranks."""
 
 
 def data():
     inputs = torch.randn(SAMPLES + 21, 4, generator=torch.Generator().manual_seed(0))
     targets = torch.stack([inputs.sum(1), 2 * inputs[:, 0]], 1)
     return TensorDataset(inputs[21:], targets[21:]), TensorDataset(inputs[:21], targets[:21])
+
+
+def augmented_data():
+    class Augmented(TensorDataset):
+        def __getitem__(self, index):
+            inputs, targets = super().__getitem__(index)
+            return inputs + torch.randn(4), targets
+
+    return [Augmented(*part.tensors) for part in data()]
+
+
+def sorted_data():
+    """The first half has only positive targets."""
+    inputs = data()[0].tensors[0].sort(0, descending=True).values
+    return TensorDataset(inputs, inputs[:, :2]), data()[1]
 
 
 def squares(model, inputs, targets):
@@ -74,7 +93,39 @@ def remembering(model, inputs, targets):
     return squares(model, F.dropout(inputs + noise), targets).sum(1)
 
 
+def counting(model, inputs, targets):
+    if model.training:
+        PASSES[len(inputs)] += 1
+    return with_terms(model, inputs, targets)
+
+
+def with_late_term(model, inputs, targets):
+    """Returns another entry from the third pass on, and only for passes of seven samples."""
+    model.calls += model.training
+    terms = with_terms(model, inputs, targets)
+    is_late = model.calls > 2 and len(inputs) == 7
+    return terms | {"late": torch.full((len(inputs),), 5.0)} if is_late else terms
+
+
+def drawing_both_signs(model, inputs, targets):
+    """Never returns unless its pass has a positive and a negative target."""
+    loss = squares(model, inputs, targets).sum(1)
+    while targets[torch.randint(len(targets), (2,)), 0].prod() >= 0:
+        pass
+    return loss
+
+
+def endless_for_even_passes(model, inputs, targets):
+    while model.training and len(inputs) % 2 == 0:
+        pass
+    return squares(model, inputs, targets).sum(1)
+
+
 LOSSES = {
+    "counting": counting,
+    "late": with_late_term,
+    "drawing": drawing_both_signs,
+    "endless": endless_for_even_passes,
     "terms": with_terms,
     "pair": lambda *args: squares(*args).unbind(1),
     "percent": lambda *args: (squares(*args).sum(1), torch.full((len(args[1]),), 100.0)),
@@ -203,40 +254,65 @@ def test_a_mistake_gets_a_message(tables, message, tmp_path):
 
 @pytest.mark.parametrize(
     ("loss", "warning"),
-    [
-        ("pair", "it has a gradient"),
-        ("percent", "it lies outside 0 to 1"),
-        ("contrastive", "depends on the other samples"),
-        ("collapsed", "depends on the other samples"),
-        *((loss, "") for loss in ("terms", "accuracy", "mean", "noisy", "remembering", "ragged")),
-    ],
+    [("pair", "it has a gradient"), ("percent", "it lies outside 0 to 1"), ("accuracy", "")],
 )
-def test_only_a_mistaken_loss_gets_one_warning(loss, warning, tmp_path):
+def test_the_first_step_warns_once_of_a_second_value_that_is_no_accuracy(loss, warning, tmp_path):
     train(tmp_path, ranks=2, loss=loss, norm=True, train={"epochs": 0.4})
     warnings = [text for text in notes(tmp_path) if "per_sample_loss" in text]
     assert [warning in text for text in warnings] == [True] * bool(warning)
 
 
-def test_the_probe_leaves_the_model_and_the_generators_as_they_were(monkeypatch, tmp_path):
-    first_steps = []
+@pytest.mark.parametrize(
+    ("tables", "warning"),
+    [
+        ({"loss": "pair"}, "it has a gradient"),
+        ({"loss": "contrastive"}, "depends on the other samples"),
+        ({"loss": "collapsed"}, "depends on the other samples"),
+        ({"loss": "endless", "batch": {"batch_global": 22}}, "skipped, because it took more than"),
+        ({"loss": "drawing", "data": {"kind": sorted_data}, "batch": {"batch_global": 52}}, ""),
+        ({"data": {"kind": augmented_data}}, ""),
+        *(({"loss": loss}, "") for loss in ("terms", "mean", "noisy", "remembering", "ragged")),
+    ],
+)
+def test_check_warns_only_of_a_mistaken_loss(tables, warning, monkeypatch, capsys):
+    if "skipped" in warning:
+        monkeypatch.setattr(loss_probe, "TIME_LIMIT_S", 0.1)
+    estimate_rank_memory(configure(norm=True, **tables), ranks=2)
+    warnings = [text for text in capsys.readouterr().err.splitlines() if "per_sample_loss" in text]
+    assert [warning in text for text in warnings] == [True] * bool(warning)
 
-    def stop(trainer):
-        model = trainer.ctx.flat.module
-        held = model.seen, model.calls.item(), model.teacher.item(), model[1].running_mean.tolist()
-        generators = model.generator.get_state().tolist(), NOISE.bit_generator.state
-        assert model.weight_of_term == 1
-        first_steps.append([held, generators, model[1].training])
-        raise ConfigError("stopped")
 
-    monkeypatch.setattr("hpctrain.trainer.trainer.Trainer.train", stop)
-    monkeypatch.setattr(
-        "hpctrain.trainer.training_context.TrainingContext._batchnorm_rejects_single_sample",
-        lambda *_, **__: False,
-    )
-    fresh = torch.Generator().manual_seed(0).get_state().tolist(), NOISE.bit_generator.state
-    with pytest.raises(ConfigError, match="stopped"):
-        train(tmp_path, loss="remembering", norm=True, batch={"micro_batch": 5})
-    assert first_steps == [[([], 0.0, 1.0, [0.0] * 8), fresh, True]]
+@pytest.mark.parametrize(("ranks", "sizes"), [(1, [21]), (3, [7, 7, 7])])
+def test_a_run_makes_the_training_passes_of_a_plain_loop(ranks, sizes, tmp_path):
+    tables = {
+        "loss": "counting",
+        "norm": True,
+        "batch": {"batch_global": 21},
+        "data": {"drop_last": True},
+        "checkpoint": {"every_steps": 4, "keep": 9},
+    }
+    PASSES.clear()
+    train(tmp_path, ranks, **tables)
+    assert Counter(10 * sizes) == PASSES
+
+    keep_only_checkpoint(tmp_path, 4)
+    PASSES.clear()
+    train(tmp_path, ranks, **tables)
+    assert Counter(6 * sizes) == PASSES
+    assert all(line["metrics"].keys() == {"energy", "force"} for line in lines(tmp_path))
+
+
+def test_an_entry_that_only_some_ranks_return_later_is_logged(tmp_path):
+    train(tmp_path, ranks=3, loss="late", train={"epochs": 1})
+    late = [line["metrics"].get("late") for line in lines(tmp_path)]
+    assert late[:2] == [None, None]
+    assert late[3:5] == [5.0, 5.0]
+
+
+def test_the_terms_are_logged_although_a_rank_has_no_samples(tmp_path):
+    train(tmp_path, ranks=3, batch={"batch_global": 52}, train={"epochs": 1})
+    last = lines(tmp_path)[-1]  # of two samples
+    assert last["metrics"]["energy"] + 3 * last["metrics"]["force"] == pytest.approx(last["loss"])
 
 
 GROWING = {"kind": "replay", "plan": [[0, 10], [30, 22], [190, 40]], "batch_global": 10}
