@@ -122,8 +122,11 @@ def test_a_loop_stays_resumable_until_the_script_exits_with_0(name, call, tmp_pa
     if code == 0:
         assert find_newest_step(tmp_path / "run/checkpoints") == len(steps)
         assert not (tmp_path / "run" / SCRIPT_UNFINISHED_FILE).exists()
+    withheld = list(tmp_path.glob("run/checkpoints/*.end-1"))
     second = launch()
     assert (second.returncode, take_steps(tmp_path)) == (0, later_steps), second.stderr
+    for path in withheld:
+        assert find_checkpoint_at_path(path.with_suffix(".unused-1")).step == 3
 
 
 def test_a_script_may_delete_its_run_folder_after_finalizing(tmp_path: Path) -> None:
@@ -136,13 +139,21 @@ def test_a_script_may_delete_its_run_folder_after_finalizing(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("call", ["copytree", "move"])
-def test_a_run_that_is_copied_after_finalizing_has_its_final_model(call, tmp_path):
-    ending = AFTER_MAIN + f"import shutil\nshutil.{call}('run', 'home')"
+def test_a_run_that_is_copied_after_finalizing_keeps_its_training(call, tmp_path):
+    ending = AFTER_MAIN + f"import shutil\nif is_first_launch: shutil.{call}('run', 'home/run')"
+    (tmp_path / "home").mkdir()
     (tmp_path / "train.py").write_text(HEAD + TRACKED.format(leave="break", ending=ending))
     command = [sys.executable, "train.py", "Finalize"]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300)
     assert result.returncode == 0, result.stderr
-    assert find_checkpoint_at_path(tmp_path / "home").step == 3
+    assert find_checkpoint_at_path(tmp_path / "home/run").step == 3
+
+    home = tmp_path / "home"
+    command[1] = "../train.py"
+    result = subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=300)
+    assert (result.returncode, take_steps(home)) == (0, []), result.stderr
+    assert read_status(home / "run").state == "complete"
+    assert find_newest_step(home / "run/checkpoints") == 3
 
 
 def launch_two_ranks(jobs, body, call):
@@ -183,11 +194,33 @@ open(f"weights-{rank}", "w").write(str(model.weight.tolist()))
 
 @pytest.mark.parametrize(
     ("ending", "expected"),
-    [("sys.exit(3 * rank)", (3, "failed", 0)), ("os._exit(0)", (0, "complete", 3))],
-    ids=["rank 1 fails", "os._exit"],
+    [
+        ("sys.exit(3 * rank)", (3, "failed", 0)),
+        ("os._exit(0)", (0, "complete", 3)),
+        ("os.execlp('true', 'true')", (0, "complete", 3)),
+        ("if rank == 0: os.wait() if os.fork() else sys.exit(0)", (0, "complete", 3)),
+    ],
+    ids=["rank 1 fails", "os._exit", "exec", "fork"],
 )
 def test_the_final_checkpoint_counts_only_if_all_ranks_succeed(ending, expected, jobs):
     body = TRACKED.format(leave="break", ending=AFTER_MAIN + ending)
     code, output = launch_two_ranks(jobs, body, "Finalize")
     run = jobs.folder / "run"
     assert (code, read_status(run).state, find_newest_step(run / "checkpoints")) == expected, output
+
+
+@needs_horovod
+def test_horovod_is_shut_down_at_once_if_that_leaves_mpi_running(jobs):
+    ending = """
+main()
+hvd.shutdown()
+if rank == 0:
+    hvd.init(comm=[0])
+    print("evaluating on", hvd.size(), "rank", flush=True)
+"""
+    body = TRACKED.format(leave="break", ending=ending)
+    (jobs.folder / "train.py").write_text("from mpi4py import MPI\n" + HEAD + body)
+    job = jobs.run(2, sys.executable, "train.py", "shutdown")
+    assert job.wait() == 0, job.text()
+    assert "evaluating on 1 rank" in job.text()
+    assert find_newest_step(jobs.folder / "run/checkpoints") == 3

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import shlex
 import sys
 from typing import TYPE_CHECKING
 
 from hpctrain.errors import UsageError, warn_user
+from hpctrain.host import exit_handlers
 from hpctrain.host.launcher_env import detect_torch_launcher
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ def node_mesh() -> DeviceMesh:
     kind = device().type
     node = world_communicator().node()
     store = init_torch_distributed("nccl" if kind == "cuda" else "gloo", node, timeout_s=1800.0)
-    atexit.register(_destroy_process_group, store)
+    exit_handlers.register(lambda: _destroy_process_group(store))
     return DeviceMesh(kind, list(range(node.size)))
 
 

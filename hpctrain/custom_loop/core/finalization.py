@@ -9,17 +9,20 @@ It is therefore postponed in two cases:
   does without the call.
 - The training has ended, but its final checkpoint is withheld. MPI then stays until the exit, so
   that rank 0 learns the exit codes of all ranks.
+
+`hvd.shutdown` ends the training too, but is not postponed unless it would finalize MPI.
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import traceback
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from types import ModuleType
-from typing import NoReturn, Protocol
+from typing import Any, Protocol
 
 from hpctrain.custom_loop.core import exit_code_tracking
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
@@ -43,9 +46,16 @@ class Finalization:
     Args:
         guard: Aborts all ranks.
         is_finalized: Returns True once MPI has been finalized.
+        is_horovods: True if Horovod has initialized MPI, and so would finalize it.
     """
 
-    def __init__(self, guard: AbortAllRanksGuard, is_finalized: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        guard: AbortAllRanksGuard,
+        is_finalized: Callable[[], bool],
+        *,
+        is_horovods: bool = True,
+    ) -> None:
         self.training: _Training | None = None
         """The training that must end before MPI does."""
         self._guard = guard
@@ -53,7 +63,9 @@ class Finalization:
         self._originals: dict[tuple[ModuleType, str], Callable[[], None]] = {}
         self._postponed: list[tuple[ModuleType, str]] = []
         self._pid = os.getpid()
-        self._os_exit = os._exit
+        self._is_horovods = is_horovods
+        self._os_exits: dict[str, Callable[..., Any]] = {}
+        """The functions that end a process without its exit handlers, while they are replaced."""
 
     def intercept(self, functions: Iterable[tuple[ModuleType, str]]) -> None:
         """Replace functions, given by module and name, unless they are replaced already. Local."""
@@ -77,13 +89,19 @@ class Finalization:
             setattr(module, name, self._originals.pop((module, name)))
 
     def _request(self, module: ModuleType, name: str, function: Callable[[], None]) -> None:
+        if os.getpid() != self._pid:  # a forked child, which is no rank
+            return
         if (module, name) not in self._originals:  # the script has kept the replacement
             function()
             return
         if (module, name) not in self._postponed:
             self._postponed.append((module, name))
-        os._exit = self._exit_without_handlers
+        for exit_name in {"_exit", "execv", "execve"} - self._os_exits.keys():
+            self._os_exits[exit_name] = original = getattr(os, exit_name)
+            setattr(os, exit_name, partial(self._exit_without_handlers, exit_name, original))
         self._finalize_unless_failing()
+        if name == "shutdown" and not self._is_horovods and (module, name) in self._postponed:
+            self._make_call(module, name)
 
     def _finalize_unless_failing(self) -> None:
         """End the training and make the calls, unless the script may be failing. Collective."""
@@ -106,34 +124,44 @@ class Finalization:
 
     def _after_except_block(self) -> None:
         try:
-            if self._postponed:
+            if self._os_exits:
                 self._finalize_unless_failing()
         except BaseException as error:  # Python ignores the exceptions of a destructor
             self._guard.abort_with_exception(error)
 
     def _make_postponed_calls(self) -> None:
-        if self._postponed:
-            os._exit = self._os_exit
+        while self._os_exits:
+            setattr(os, *self._os_exits.popitem())
         while self._postponed:
-            module, name = self._postponed.pop(0)
-            function = self._originals.pop((module, name))
-            setattr(module, name, function)
-            # `hvd.shutdown` may have finalized MPI, which the script could not see yet.
-            if not self._is_finalized():
-                function()
+            self._make_call(*self._postponed[0])
 
-    def _exit_without_handlers(self, status: int) -> NoReturn:
-        """Replace `os._exit`, since launchers fail a rank that succeeds without finalizing MPI."""
-        is_pending = bool(self._postponed) and os.getpid() == self._pid
+    def _make_call(self, module: ModuleType, name: str) -> None:
+        self._postponed.remove((module, name))
+        function = self._originals.pop((module, name))
+        setattr(module, name, function)
+        # `hvd.shutdown` may have finalized MPI, which the script could not see yet.
+        if not self._is_finalized():
+            function()
+
+    def _exit_without_handlers(self, name: str, function: Callable[..., Any], *args: Any) -> None:
+        """Replace `os._exit` and `os.exec*`, which would leave the run and MPI unfinished."""
+        is_pending = bool(self._os_exits) and os.getpid() == self._pid
         if is_pending and isinstance(sys.exc_info()[1], Exception):
             traceback.print_exc()  # a `finally` block would hide the error
-        if is_pending and status == EXIT_COMPLETE:
+        if is_pending and (name != "_exit" or args == (EXIT_COMPLETE,)):
             record_exit_code(EXIT_COMPLETE)
             if self.training:
                 self.training.join_before_finalize()
             self._guard.wait_for_others_at_exit()
             self.finish_at_exit()
-        self._os_exit(status)
+        function(*args)
+
+    def leave_forked_child(self) -> None:
+        """End a child that has inherited a postponed call, before mpi4py can finalize MPI in it."""
+        if self._postponed and os.getpid() != self._pid:
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(exit_code_tracking.recorded_exit_code())
 
 
 class _CallWhenCaught:
@@ -159,7 +187,11 @@ def get_finalization() -> Finalization:
     """Return the process's `Finalization`, and install it first. MPI must be running. Local."""
     from hpctrain.transport import mpi
 
-    finalization = Finalization(mpi.get_abort_guard(), mpi.MPI.Is_finalized)
+    is_horovods = not mpi.MPI.Is_thread_main()  # Horovod initializes MPI in a thread of its own
+    finalization = Finalization(
+        mpi.get_abort_guard(), mpi.MPI.Is_finalized, is_horovods=is_horovods
+    )
     finalization.intercept(mpi.find_finalizing_functions())
+    atexit.register(finalization.leave_forked_child)
     mpi.call_after_all_ranks_end(finalization.finish_at_exit)
     return finalization

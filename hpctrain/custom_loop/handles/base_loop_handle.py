@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import logging
 import os
 import random
@@ -37,6 +36,7 @@ from hpctrain.errors import (
     UsageError,
     warn_user,
 )
+from hpctrain.host import exit_handlers
 from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
@@ -108,7 +108,7 @@ class LoopHandle:
         if self._context.abort_guard:
             # The script is still running, so it must have caught any earlier `SystemExit`.
             record_exit_code(0)
-            atexit.register(self._finish_or_abort_at_exit)
+            exit_handlers.register(self._finish_or_abort_at_exit)
         if self.rank == 0 and not model.is_confirmed_by_track:
             confirm_methods(model, {}, self.size)
 
@@ -592,7 +592,7 @@ class LoopHandle:
         if not self._is_joined:
             self._remove_model_hooks(collective=collective)
         self._is_closed = True
-        atexit.unregister(self._finish_or_abort_at_exit)
+        exit_handlers.unregister(self._finish_or_abort_at_exit)
         self._context.handles.remove(self)
         if code or not self._context.handles:
             self._context.shutdown(code)
@@ -755,7 +755,7 @@ def communicator_or_world(comm: Communicator | None) -> Communicator:
         context.abort_guard.before_abort.append(context.log_job_abort)
         context.abort_guard.on_peer_failure = context.revoke_completion
         excuse_hidden_errors(context.abort_guard.begin_clean_exit)
-        atexit.register(context.log_exit_after_join)
+        exit_handlers.register(context.log_exit_after_join)
         finalization = get_finalization()
         finalization.intercept(mpi.find_finalizing_functions())  # Horovod may have started later
         finalization.training = context

@@ -6,11 +6,11 @@ training keeps a marker until the process exits successfully. All functions are 
 
 from __future__ import annotations
 
-import atexit
 import sys
 from pathlib import Path
 
 from hpctrain.custom_loop.core.exit_code_tracking import recorded_exit_code
+from hpctrain.host import exit_handlers
 from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE, find_current_training
 from hpctrain.runs.run_folder import make_write_error
 from hpctrain.runs.status import read_status
@@ -33,7 +33,7 @@ def mark_until_exit(folder: Path) -> None:
     except OSError as error:
         raise make_write_error(folder, error) from None
     _markers.append(marker)
-    atexit.register(remove_markers_after_success)
+    exit_handlers.register(remove_markers_after_success)
 
 
 def keep_markers() -> None:

@@ -14,7 +14,7 @@ class WithheldRun:
 
     In that checkpoint, a loop that was left early is finished. Until the exit it therefore has a
     provisional name, and the run stays locked and "running". Commands that read a model find it
-    under that name, but the next launch deletes it.
+    under that name. The next launch publishes it if the run was moved, and else renames it aside.
 
     Args:
         rank: This rank.

@@ -8,6 +8,7 @@
         manifest.json                     written last: size and sha256 of every file above
     checkpoints/step-00000200.tmp-3/      being written by attempt 3, or left over from a dead one
     checkpoints/step-00000200.end-3/      complete, but a resume ignores it until the script exits
+    checkpoints/step-00000200.unused-3/   the same, but the script failed, and the run trained on
     checkpoints/step-00000100.old-3/      being replaced by attempt 3 (valid if there is no newer)
     checkpoints/step-00000050.del-3/      being deleted by attempt 3
 
@@ -70,7 +71,7 @@ REPLICATED_FILE = "replicated.safetensors"
 
 _COMPLETE_RE = re.compile(r"step-(\d{8,})(\.old-\d+)?")
 _WITHHELD_RE = re.compile(r"step-\d{8,}\.end-\d+")
-_LEFTOVER_RE = re.compile(r"step-\d{8,}\.(tmp|end|del)-\d+")
+_LEFTOVER_RE = re.compile(r"step-\d{8,}\.(tmp|del)-\d+")
 _MEMBER_FILE_RE = re.compile(r"state\.json|replicated\.safetensors|rank-\d{5,}\.(json|safetensors)")
 
 FileHasher = Callable[[Path], dict[str, Any]]
@@ -245,7 +246,9 @@ def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> Verif
     if is_folder and (_COMPLETE_RE.fullmatch(path.name) or has_manifest):
         return verify_checkpoint(path, check)
     for folder in (path / "checkpoints", path):
-        if checkpoint := _find_withheld(folder, check) or find_latest_checkpoint(folder, check):
+        if withheld := list_withheld(folder):
+            return verify_checkpoint(withheld[0], check)
+        if checkpoint := find_latest_checkpoint(folder, check):
             return checkpoint
     problem = "holds no checkpoint" if is_folder else "is no folder"
     raise UsageError(
@@ -254,15 +257,14 @@ def find_checkpoint_at_path(path: Path, check: FileCheck = check_files) -> Verif
     )
 
 
-def _find_withheld(folder: Path, check: FileCheck) -> VerifiedCheckpoint | None:
-    """Return the withheld final checkpoint, if any. Every launch deletes an earlier one."""
+def list_withheld(folder: Path) -> list[Path]:
+    """List a folder's withheld final checkpoint. Every launch renames an earlier one."""
     with raise_transient_read_errors(folder):
-        paths = [path for path in folder.glob("step-*") if _WITHHELD_RE.fullmatch(path.name)]
-    return verify_checkpoint(paths[0], check) if paths else None
+        return [path for path in folder.glob("step-*") if _WITHHELD_RE.fullmatch(path.name)]
 
 
 def remove_partial_checkpoints(folder: Path) -> None:
-    """Delete half-written, withheld and half-deleted checkpoints left by killed jobs. Rank 0 only.
+    """Delete half-written and half-deleted checkpoints left by killed jobs. Rank 0 only.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """

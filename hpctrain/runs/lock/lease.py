@@ -282,6 +282,15 @@ def _revoke_stale_lock(
     return folder.is_dir()
 
 
+def was_taken_elsewhere(run: Path, number: int) -> bool:
+    """Return True if the run folder has been moved or copied since a lease was taken in it."""
+    file = _lock_folder_path(run, number) / "owner.json"
+    owner = LockOwner.from_file(file) or UNKNOWN_OWNER
+    original = Path(owner.folder, file.relative_to(run))
+    # Compare inodes, not paths: the same folder can be mounted in two places.
+    return not (original.exists() and original.samefile(file))
+
+
 def _is_lock_of_copied_folder(folder: Path, owner: LockOwner) -> bool:
     """Return True if the lock files are only a copy, made when the output folder was copied.
 

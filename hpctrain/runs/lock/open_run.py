@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -24,6 +25,7 @@ from hpctrain.runs.lock.shared_verification import verify_on_all_ranks, verify_u
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder, make_write_error
+from hpctrain.runs.status import read_status
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
 
@@ -206,6 +208,7 @@ def _select_and_lock_folder(
         except OSError as error:
             raise make_write_error(path, error) from None
         try:
+            _settle_withheld_checkpoint(lease)
             if out is not None or choice.resumes:
                 choice = select_run_folder(name, path, resume)
             # A stop request that is already there was meant for an earlier attempt.
@@ -214,6 +217,26 @@ def _select_and_lock_folder(
             lease.release()
             raise
         return choice, lease
+
+
+def _settle_withheld_checkpoint(lease: RunFolderLock) -> None:
+    """Publish or set aside a final checkpoint that a script has left (`withheld_run.py`).
+
+    A script that has moved or copied its run could not publish it. In place, only a script that has
+    failed or was killed leaves one, and the run must then train on.
+    """
+    for path in manifest.list_withheld(RunFolder(lease.run).checkpoints):
+        status = read_status(lease.run)
+        has_failed = status is not None and status.state != "running"
+        step, attempt = map(int, re.findall(r"\d+", path.name))
+        try:
+            if not has_failed and leases.was_taken_elsewhere(lease.run, lease.number - 1):
+                manifest.finalize_checkpoint_folder(path, step, attempt)
+            else:
+                aside = path.rename(path.with_suffix(f".unused-{attempt}"))
+                warn_user(f"the script did not exit with 0, so the run trains on; {aside} is kept")
+        except OSError as error:
+            raise make_write_error(path, error) from None
 
 
 def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:

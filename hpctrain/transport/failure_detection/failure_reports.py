@@ -6,7 +6,6 @@ rank that has only lost a peer writes none. Imports no torch or MPI.
 
 from __future__ import annotations
 
-import atexit
 import faulthandler
 import json
 import os
@@ -23,6 +22,7 @@ from types import TracebackType
 from typing import TextIO
 
 from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
+from hpctrain.host import exit_handlers
 from hpctrain.transport.failure_detection.failed_nodes import record_own_node
 from hpctrain.transport.failure_detection.failure_kinds import (
     FailureKind,
@@ -160,7 +160,7 @@ def report_early_failures() -> None:
             raise SystemExit(EXIT_PROCESS_LOST)
 
     sys.excepthook = report_and_exit
-    atexit.register(_report_exit)
+    exit_handlers.register(_report_exit)
     report_crashes()
 
 

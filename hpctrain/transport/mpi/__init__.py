@@ -6,7 +6,6 @@ select the all-reduce algorithm. Only this package imports mpi4py.
 
 from __future__ import annotations
 
-import atexit
 import faulthandler
 import os
 import socket
@@ -19,6 +18,7 @@ from types import ModuleType
 import mpi4py
 
 from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
+from hpctrain.host import exit_handlers
 from hpctrain.host.compile_caches import ThisNode, use_private_compile_caches
 from hpctrain.host.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
 from hpctrain.host.open_files import raise_open_file_limit
@@ -120,11 +120,11 @@ def start() -> MpiCommunicator:
     report_crashes()
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
     # These run in reverse order, and before `_finalize_mpi`, which was registered earlier.
-    atexit.register(lambda: _MpiState.after_end())
-    atexit.register(_MpiState.guard.wait_for_others_at_exit)
-    atexit.register(_MpiState.heartbeat.close)
-    atexit.register(stop_all_watchdogs)
-    atexit.register(_MpiState.guard.abort_after_hidden_exception)
+    exit_handlers.register(lambda: _MpiState.after_end())
+    exit_handlers.register(_MpiState.guard.wait_for_others_at_exit)
+    exit_handlers.register(_MpiState.heartbeat.close)
+    exit_handlers.register(stop_all_watchdogs)
+    exit_handlers.register(_MpiState.guard.abort_after_hidden_exception)
     return world
 
 
@@ -160,7 +160,7 @@ def _initialize_mpi(library: str, launcher_family: str) -> None:
     # launchers the ranks leave it at different times.
     if launcher_family in ("slurm", "pmix") and library.startswith("Open MPI v5"):
         wait_until_mpi_is_initialized(MPI.COMM_WORLD.Get_size())
-    atexit.register(_finalize_mpi)
+    exit_handlers.register(_finalize_mpi)
     _MpiState.allreduce = openmpi_tuning.describe_mpi_allreduce(tuning, os.environ)
     if ring:
         _MpiState.allreduce = ring.describe(is_ring=bool(ring.variables))
