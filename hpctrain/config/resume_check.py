@@ -150,7 +150,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
     before = with_saved_class_labels(trained.run, run)
-    requested = keep_micro_batch(requested, trained.run)
+    requested = keep_micro_batch(requested, trained.run, run)
     resumed = with_saved_defaults(requested.run, run)
     exchange = NodeDefaults.from_saved_config(before.exchange).apply_to(resumed.exchange)
     changed = diff_configs(before, resumed.model_copy(update={"exchange": exchange}))

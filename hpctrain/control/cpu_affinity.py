@@ -63,7 +63,10 @@ class CpuAffinity:
         """A warning if a binding leaves cores of the node idle, else ""."""
         settings = describe_removed_binding()
         pins_others = OpenMpBinding.pins_new_threads and torch.get_num_threads() > 1
-        if OpenMpBinding.pins_main_thread or pins_others:
+        # Each thread gets a place of its own, unless ranks share places or one place takes all.
+        shares_places = self.rank_cores < len(os.sched_getaffinity(0))
+        has_one_place = re.search("master|primary", settings.lower())
+        if OpenMpBinding.pins_main_thread or (pins_others and (shares_places or has_one_place)):
             return (
                 f"{settings} makes OpenMP pin this rank's threads to the first of its cores, "
                 "because torch was imported first: unset that, or import hpctrain before torch"

@@ -253,7 +253,7 @@ def build_run_manager(
                 warn_user(kept)
             loaded = replace(loaded, run=resumed)
             saved = load_checkpoint_config(claimed_run.folder.path, config_toml="")
-            loaded = keep_micro_batch(loaded, saved)
+            loaded = keep_micro_batch(loaded, saved, claimed_run.folder.path)
             if comm.rank == 0 and loaded.run is not resumed:
                 size = loaded.run.batch.micro_batch
                 warn_user(f"this run keeps batch.micro_batch = {size}; use --set to change it")

@@ -92,7 +92,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
     status = read_status(run)
     # The steps of a program that writes its own checkpoints are not measured.
     is_measured = node_hours > 0 and (status is None or status.own_checkpoint is None)
-    largest_loss = _describe_largest_overhead(run, node_hours, parts, step_shares)
+    largest_loss = _describe_largest_overhead(run, attempts, node_hours, parts, step_shares)
     return RunAccount(
         node_hours=node_hours,
         trained_share=parts["counted_steps"] / node_hours if is_measured else None,
@@ -116,7 +116,11 @@ def _find_step_shares(attempts: Sequence[Attempt]) -> dict[str, float | None]:
 
 
 def _describe_largest_overhead(
-    run: Path, node_hours: float, parts: dict[str, float], step_shares: dict[str, float | None]
+    run: Path,
+    attempts: Sequence[Attempt],
+    node_hours: float,
+    parts: dict[str, float],
+    step_shares: dict[str, float | None],
 ) -> str:
     overheads = {name: hours for name, hours in parts.items() if name in _ADVICE}
     labels = LABELS | {"outside_steps": "time outside steps"}
@@ -128,6 +132,8 @@ def _describe_largest_overhead(
         return ""
     settings = _SCRIPT_SETTINGS if is_custom_loop_run(run) else _CONFIGURED_SETTINGS
     advice = _ADVICE[name].format_map(settings)
+    if name == "communication" and all(attempt.nodes == 1 for attempt in attempts):
+        advice = "on one node, ranks mostly wait for each other, and compression does not help"
     if name == "startup" and any(end.hit_time_limit for end in read_launch_ends(run)):
         advice += ", so give a long run a longer --time"
     return f"The largest overhead is {labels[name]} ({overheads[name] / node_hours:.0%}): {advice}."

@@ -239,13 +239,19 @@ def test_a_copy_of_full_from_any_release_can_be_divided_into_replicas(line: str)
 
 
 @pytest.mark.parametrize(
-    ("example", "overrides", "size"),
-    [("full", [], 32), ("full", ["exchange.kind=dense"], 32), ("fashion-cnn", [], 128)],
+    ("example", "overrides", "release", "size"),
+    [
+        ("full", [], "0.8.0", 32),
+        ("full", ["exchange.kind=dense"], "0.9.0", 32),
+        ("full", [], "0.10.0", 128),
+        ("fashion-cnn", [], "0.9.0", 128),
+    ],
 )
-def test_only_a_run_of_full_keeps_its_earlier_micro_batch(
-    example: str, overrides: list[str], size: int
+def test_only_an_earlier_run_of_full_keeps_its_micro_batch(
+    example: str, overrides: list[str], release: str, size: int, tmp_path: Path
 ) -> None:
     Path("my.toml").write_text(f'base = "{ROOT}/configs/{example}.toml"\nbatch.micro_batch = 128')
     requested = load_config(Path("my.toml"), overrides)
     saved = load_config(Path("my.toml"), [*overrides, "batch.micro_batch=32"]).run
-    assert keep_micro_batch(requested, saved).run.batch.micro_batch == size
+    (tmp_path / "config.toml").write_text(f"# hpctrain {release}, resolved")
+    assert keep_micro_batch(requested, saved, tmp_path).run.batch.micro_batch == size

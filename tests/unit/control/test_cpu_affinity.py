@@ -48,6 +48,25 @@ def test_idle_cores_are_reported(launcher, cores, share, warning, monkeypatch):
         assert bool(affinity.idle_cores_warning) == bool(warning)
 
 
+@pytest.mark.parametrize(
+    ("ranks", "settings", "warns"),
+    [
+        (1, "OMP_PLACES=cores", False),
+        (2, "OMP_PLACES=cores", True),
+        (1, "OMP_PROC_BIND=primary", True),
+    ],
+)
+def test_openmp_pinning_is_reported_only_if_threads_share_cores(
+    ranks, settings, warns, monkeypatch
+):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: ALL)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 4)
+    monkeypatch.setattr(cpu_affinity.OpenMpBinding, "pins_new_threads", True)
+    monkeypatch.setenv("HPCTRAIN_REMOVED_BINDING", settings)
+    affinity = run_threads(ranks, find_cpu_affinity)[0]
+    assert ("first of its cores" in affinity.binding_warning) == warns
+
+
 def test_the_advice_never_repeats_the_command_that_was_used(monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0} if pid == 0 else ALL)
     launch_with(monkeypatch, OPEN_MPI, unbound=True)

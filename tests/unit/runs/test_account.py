@@ -1,6 +1,7 @@
 """The account of node-hours, from records and loops whose every duration is known."""
 
 import json
+import re
 import shutil
 from dataclasses import asdict
 from functools import partial
@@ -99,6 +100,15 @@ def test_the_advice_against_spare_nodes_names_the_runs_that_need_them(tmp_path):
     advice = read_account(tmp_path).largest_loss
     assert "--min-nodes in place of --spare, unless" in advice
     assert "ZeRO, FSDP1, partitioned data" in advice
+
+
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_only_a_run_on_several_nodes_is_advised_to_compress(nodes, tmp_path):
+    step_parts = {"communication": 900, "total": 1000}
+    write_attempt(tmp_path, 1, ("7", 0), 0, (0, 1000), "complete", step_parts=step_parts)
+    file = tmp_path / "claims/00000001/node_hours.json"
+    file.write_text(re.sub(r'"nodes": \d', f'"nodes": {nodes}', file.read_text()))
+    assert ("send fewer bits" in read_account(tmp_path).largest_loss) == (nodes > 1)
 
 
 def test_the_html_report_and_the_exported_rows_have_the_same_node_hours(week):
