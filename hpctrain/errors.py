@@ -35,6 +35,7 @@ _TRANSIENT_ERRNOS = (
     errno.ETIMEDOUT,
     errno.ENOTCONN,
     errno.ESHUTDOWN,  # Lustre has evicted the node
+    errno.ENODEV,  # the daemon of GPFS is restarting
     errno.ECOMM,
     errno.ENOLINK,
     errno.ECONNABORTED,
@@ -43,7 +44,8 @@ _TRANSIENT_ERRNOS = (
     errno.ENETDOWN,
 )
 _TRANSIENT_ERRNO_TEXT = re.compile(
-    "|".join(rf"\[Errno {code}\]|{re.escape(os.strerror(code))}" for code in _TRANSIENT_ERRNOS),
+    # The lookahead keeps "No such device" from matching the permanent "No such device or address".
+    "|".join(rf"\[Errno {n}\]|{re.escape(os.strerror(n))}(?! or)" for n in _TRANSIENT_ERRNOS),
     re.IGNORECASE,
 )
 _ANSI_COLOR = re.compile(r"\x1b\[[\d;]*m")
@@ -182,6 +184,15 @@ def is_transient_io_error(error: BaseException) -> bool:
     return any(
         isinstance(link, TransientIOError) or _TRANSIENT_ERRNO_TEXT.search(exception_text(link))
         for link in exception_chain(error)
+    )
+
+
+def explain_outage(error: BaseException) -> BaseException:
+    """Turn a file's temporary error into one that needs no traceback; return others as they are."""
+    if not (isinstance(error, OSError) and error.filename and error.errno in _TRANSIENT_ERRNOS):
+        return error
+    return TransientIOError(
+        f"{error.filename}: {error.strerror}. The file system has failed, so try again"
     )
 
 

@@ -26,10 +26,12 @@ from hpctrain.cli.startup_output import mute_output, print_to_real_stderr
 from hpctrain.compat.moved_names import import_moved_name
 from hpctrain.errors import (
     EXIT_COMPLETE,
+    EXIT_PROCESS_LOST,
     EXIT_USAGE,
     HpctrainError,
     UsageError,
     add_locale_advice,
+    explain_outage,
 )
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.host.openmp_binding import release_openmp_binding
@@ -241,6 +243,10 @@ def run_command_line(arguments: list[str]) -> int:
             path = str(error.filename)[:60]
             _report_startup_error(rank, f"{path}...: is too long; the limits are {limits}")
             return EXIT_USAGE
+        if (outage := explain_outage(error)) is not error:
+            report_failure(error)
+            _report_startup_error(rank, str(outage))
+            return EXIT_PROCESS_LOST
         is_parser_error = hasattr(error, "format_message")
         if not is_parser_error:
             if REPORTS_ENV in os.environ and arguments[0] in _JOB_COMMANDS:

@@ -23,6 +23,7 @@ from hpctrain.atomic_file import replace_atomically
 from hpctrain.data.dataset_registry import DownloadableFile
 from hpctrain.data.file_io import COMPRESSED, DecompressingReader, compressed_name_variants
 from hpctrain.errors import DataError, UsageError, WriteError
+from hpctrain.runs.checkpoint.atomic_io import fsync
 
 TIMEOUT_S = 30.0
 """Timeout for connecting, and for each read on the connection."""
@@ -118,7 +119,7 @@ def download(
                 out.write(block)
                 advance(len(block))
             out.flush()
-            os.fsync(out.fileno())
+            fsync(out.fileno())
     except OSError as error:
         raise WriteError(
             f"{target}: cannot be written: {error.strerror}. Name another data folder with "

@@ -196,7 +196,10 @@ def _is_copy_up_to_date(source: Path, target: Path) -> bool:
         return False
     original = source.stat()
     copy = target.stat()
-    return (original.st_size, original.st_mtime_ns) == (copy.st_size, copy.st_mtime_ns)
+    # Lustre cuts times to whole seconds, and other file systems to other powers of ten.
+    resolution_ns = max(10**n for n in range(10) if copy.st_mtime_ns % 10**n == 0)
+    cut_ns = original.st_mtime_ns - copy.st_mtime_ns
+    return original.st_size == copy.st_size and 0 <= cut_ns < resolution_ns
 
 
 def _is_abandoned_partial_copy(partial: Path) -> bool:
@@ -217,6 +220,8 @@ def _copy_atomically(source: Path, target: Path) -> None:
     with open(descriptor, "wb"), replace_atomically(target, Path(name)) as partial:
         with suppress(OSError):  # The file system may not support locks.
             fcntl.flock(descriptor, fcntl.LOCK_EX)
+        before = source.stat()
         shutil.copy2(source, partial)
-        if not _is_copy_up_to_date(source, partial):
+        after = source.stat()
+        if (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns):
             raise DataError(f"data.stage: {source} changed while it was copied; start again")

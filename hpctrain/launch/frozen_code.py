@@ -61,11 +61,18 @@ def freeze_code(folder: Path, program: Sequence[str] = ()) -> Path:
         data = _build_archive(folder, program)
         path = _reserve_archive_path(folder)
         write_atomic(path, data, PRIVATE_MODE)
+        owner = path.stat().st_uid
     except OSError as error:
         raise WriteError(
             f"cannot write the frozen code: {error.filename or folder}: {error.strerror}. Free "
             "space, correct the permissions, or submit with --no-freeze"
         ) from None
+    if owner != os.geteuid():
+        path.unlink()
+        raise WriteError(
+            f"{folder} shows your files as those of user {owner}, so the job could not tell that "
+            "its frozen code is your own. Submit with --no-freeze, or use another file system"
+        )
     return path
 
 

@@ -8,6 +8,7 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from io import FileIO
 from pathlib import Path
 
 from hpctrain.errors import escape_control_chars
@@ -16,6 +17,7 @@ from hpctrain.runs.run_folder import make_write_error
 
 _LOGGER_NAME = "hpctrain"
 _LOG_FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
+_MAX_UNWRITTEN_BYTES = 1 << 20
 
 
 class _EscapingFormatter(logging.Formatter):
@@ -25,26 +27,44 @@ class _EscapingFormatter(logging.Formatter):
         return escape_control_chars(super().format(record))
 
 
-class _WarnOnceFileHandler(logging.FileHandler):
-    """A file handler that reports a write error once, instead of a traceback for every line."""
+class _ReopeningFileHandler(logging.Handler):
+    """Appends to a log file. After an error, it keeps the latest text and opens the file again."""
 
-    has_warned = False
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file: FileIO | None = FileIO(path, "a")
+        self._unwritten = b""
+        self._has_warned = False
+        super().__init__()
 
     def emit(self, record: logging.LogRecord) -> None:
-        try:
-            super().emit(record)
-        except OSError:  # FileHandler reopens a closed file outside its own error handling
-            self.handleError(record)
+        line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+        self._unwritten = self._unwritten[-_MAX_UNWRITTEN_BYTES:] + line
+        self.flush()
+
+    def flush(self) -> None:
+        errors: list[OSError] = []
+        while self._unwritten and len(errors) < 2:  # a stale file works once it is opened again
+            try:
+                self._file = self._file or FileIO(self._path, "a")
+                self._unwritten = self._unwritten[self._file.write(self._unwritten) :]
+            except OSError as error:
+                errors.append(error)
+                self._close_file()
+        if self._unwritten and not self._has_warned:
+            self._has_warned = True
+            print(f"hpctrain: {self._path}: {format_os_error(errors[-1])}", file=sys.stderr)
 
     def close(self) -> None:
-        with suppress(OSError):  # handleError has already reported a full disk
-            super().close()
+        self.flush()
+        self._close_file()
+        super().close()
 
-    def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - logging's name
-        error = sys.exc_info()[1]
-        if not self.has_warned and error is not None:
-            self.has_warned = True
-            print(f"hpctrain: {self.baseFilename}: {format_os_error(error)}", file=sys.stderr)
+    def _close_file(self) -> None:
+        file, self._file = self._file, None
+        if file:
+            with suppress(OSError):
+                file.close()
 
 
 @contextmanager
@@ -59,7 +79,7 @@ def log_to_file(path: Path, *, rank: int, size: int, attempt: int) -> Iterator[l
     logger = logging.getLogger(_LOGGER_NAME)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        file = _WarnOnceFileHandler(path, encoding="utf-8", errors="backslashreplace")
+        file = _ReopeningFileHandler(path.absolute())
         handlers: list[logging.Handler] = [file]
     except OSError as error:
         raise make_write_error(path, error) from None

@@ -242,7 +242,8 @@ def rank_log_file(path: Path, rank: int) -> Path:
 def make_write_error(path: Path, error: OSError) -> WriteError:
     """Turn an OSError from writing to the output folder into a `WriteError` with advice."""
     where = error.filename or path
-    return write_error_class(error.errno)(
-        f"cannot write {where}: {format_os_error(error)}. Free space, correct the permissions, or "
-        "choose another place with --out DIR"
-    )
+    kind = write_error_class(error.errno)
+    remedy = "Free space, correct the permissions, or choose another place with --out DIR"
+    if kind is not WriteError:
+        remedy = "The file system has failed; run the same command again"
+    return kind(f"cannot write {where}: {format_os_error(error)}. {remedy}")

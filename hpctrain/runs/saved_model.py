@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from hpctrain.errors import DataError, warn_user
 from hpctrain.models.output_probe import OutputProbe, record_probe
 from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.params.state_serialization import deserialize, serialize
+from hpctrain.runs.checkpoint.atomic_io import raise_transient_read_errors
 
 _METADATA_KEY = "hpctrain"
 _MAX_METADATA_BYTES = 90_000_000
@@ -37,6 +39,8 @@ class SavedModel(dict[str, Tensor]):
     extra_tensors: tuple[Tensor, ...] = ()
     """The tensors inside these entries."""
     probe: OutputProbe | None = None
+    best: dict[str, Any] | None = None
+    """For a run's best model, the "metric" that has selected it, its "value" and its "step"."""
 
     @classmethod
     def of(cls, module: nn.Module, spec: Spec) -> SavedModel:
@@ -74,6 +78,8 @@ class SavedModel(dict[str, Tensor]):
     def encode_metadata(self) -> dict[str, str]:
         """Return the extra state and the probe as metadata of a safetensors file."""
         content: dict[str, Any] = {"probe": asdict(self.probe)} if self.probe else {}
+        if self.best:
+            content["best"] = self.best
         if self.extra_text:
             tensors = {str(n): t.contiguous().clone() for n, t in enumerate(self.extra_tensors)}
             packed = base64.b64encode(safetensors.torch.save(tensors)).decode()
@@ -96,6 +102,24 @@ class SavedModel(dict[str, Tensor]):
         if not self.extra_text:
             return {}
         return dict(deserialize(self.extra_text, [*self.extra_tensors], current))
+
+
+def read_best_entry(file: Path) -> dict[str, Any] | None:
+    """Return a model file's `SavedModel.best`: {} without one, and None if it is gone or damaged.
+
+    Raises:
+        TransientIOError: The file system has failed.
+    """
+    with (
+        suppress(OSError, ValueError),
+        raise_transient_read_errors(file),
+        open(file, "rb") as opened,
+    ):
+        # safetensors would map the whole file, and hide the cause of an error.
+        length = min(int.from_bytes(opened.read(8), "little"), 2 * _MAX_METADATA_BYTES)
+        metadata = json.loads(opened.read(length)).get("__metadata__", {})
+        return dict(json.loads(metadata.get(_METADATA_KEY, "{}")).get("best", {}))
+    return None
 
 
 def _copy_to_host(tensor: Tensor) -> Tensor:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Any
 
 from hpctrain.config_base import Evaluate
-from hpctrain.errors import ConfigError
+from hpctrain.errors import ConfigError, warn_user
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.model_export import BEST_MODEL_FILE
+from hpctrain.runs.run_folder import RunFolder
+from hpctrain.runs.saved_model import read_best_entry
 from hpctrain.runs.status_text import read_last_metrics_record
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
@@ -36,6 +37,8 @@ class EarlyStopping:
         self._target = config.target
         self.value: float | None = None
         self.step = 0
+        self.saved: dict[str, Any] = {}
+        """`SavedModel.best` of the best model's file, which can be newer than the checkpoint."""
         self.evals_since_best = 0
         """The number of evaluations without improvement."""
         self._last_eval_step = -1
@@ -57,10 +60,10 @@ class EarlyStopping:
 
     def describe_best_model(self) -> str:
         """Return the best model's file, step and value for the summary; "" without one. Local."""
-        if self.value is None:
+        if not self.saved:
             return ""
-        value = format_metric(self._name, self.value)
-        return f"{BEST_MODEL_FILE}: step {self.step}, with {self.goal} ({value})"
+        value = format_metric(self._name, self.saved["value"])
+        return f"{BEST_MODEL_FILE}: step {self.saved['step']}, with {self.goal} ({value})"
 
     def check_metric_exists(self, names: Collection[str]) -> None:
         """Raise ConfigError unless the metric that selects the best model is in `names`. Local."""
@@ -71,7 +74,7 @@ class EarlyStopping:
             )
 
     def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
-        """Take an evaluation's results, and return True if they are the best so far. Local.
+        """Take an evaluation's results, and return True if its model must be saved. Local.
 
         Raises:
             ConfigError: The tracked metric is not among the results.
@@ -79,24 +82,31 @@ class EarlyStopping:
         if not self._name:
             return False
         self.check_metric_exists(results)
-        # A resumed run may repeat its last evaluation. If that was the best one, report it again,
-        # because the best model may not have been saved before the stop.
-        if step == self._last_eval_step:
-            return step == self.step
         value = results[self._name]
+        if step != self._last_eval_step:
+            self._count_evaluation(value, results["loss"], step)
+        elif step != self.step:  # a resumed run has repeated an evaluation that was not the best
+            return False
+        beats_file = not self.saved or self._sign * value > self._sign * self.saved["value"]
+        # A stop may have come between an evaluation and the writing of its model.
+        if math.isfinite(value) and (beats_file or step == self.saved["step"]):
+            self.saved = {"metric": self.metric, "value": value, "step": step}
+            return True
+        return False
+
+    def _count_evaluation(self, value: float, loss: float, step: int) -> None:
         self._is_first_evaluation = self.value is None
         self._last_eval_step = step
         self.metric = self._configured_metric
-        self._compare_with_loss(results["loss"], self._sign * value)
+        self._compare_with_loss(loss, self._sign * value)
         better = self.value is None or self._sign * value > self._sign * self.value
         if better and math.isfinite(value):
             self.value = value
             self.step = step
             self.evals_since_best = 0
             self._contradicts_loss = False
-            return True
-        self.evals_since_best += 1
-        return False
+        else:
+            self.evals_since_best += 1
 
     def _compare_with_loss(self, loss: float, score: float) -> None:
         """Record if this evaluation has both the lowest loss and the worst metric so far."""
@@ -133,8 +143,10 @@ class EarlyStopping:
         )
 
     def state_dict(self) -> dict[str, Counter]:
-        """Return the counters for a checkpoint; the best value is in the metrics file. Local."""
+        """Return the counters for a checkpoint. Local."""
         counters: dict[str, Counter] = {"keep_best": self.metric}
+        if self.value is not None:
+            counters |= self.best_metric_log_fields() | {"last_eval_step": self._last_eval_step}
         if self._lowest:
             counters["lowest_loss"], counters["lowest_score"] = self._lowest
         return counters
@@ -142,8 +154,19 @@ class EarlyStopping:
     def load_state_dict(self, counters: Mapping[str, Any]) -> None:
         """Restore those counters of `state_dict` that the checkpoint has. Local."""
         self.metric = counters.get("keep_best", self.metric)
-        if self.metric == self._configured_metric and "lowest_loss" in counters:
+        if self.metric != self._configured_metric:
+            return
+        if "lowest_loss" in counters:
             self._lowest = counters["lowest_loss"], counters["lowest_score"]
+        self._restore_best(counters, counters.get("last_eval_step", -1))
+
+    def _restore_best(self, fields: Mapping[str, Any], eval_step: int) -> None:
+        """Take the `best_metric_log_fields` of an evaluation, unless a later one is known."""
+        if fields.get("best") is not None and eval_step > self._last_eval_step:
+            self.value = float(fields["best"])
+            self.step = fields["best_step"]
+            self.evals_since_best = fields["since_best"]
+            self._last_eval_step = eval_step
 
     @property
     def should_stop(self) -> bool:
@@ -173,28 +196,31 @@ class EarlyStopping:
             return {}
         return {"best": self.value, "best_step": self.step, "since_best": self.evals_since_best}
 
-    def restore_from_metrics_file(
-        self, metrics_file: Path | None, step: int, comm: Communicator
-    ) -> None:
-        """Restore the best validation result so far from the metrics log when training resumes.
+    def restore_from_files(self, folder: RunFolder, step: int, comm: Communicator) -> None:
+        """Add what the metrics log and the best model's file know to the checkpoint's counters.
 
         Nothing is restored if the earlier training tracked another metric. Collective.
 
         Args:
-            metrics_file: The run's metrics.jsonl; only rank 0 reads it.
-            step: The step from which the run resumes; later rows are ignored.
+            folder: The run folder; only rank 0 reads it.
+            step: The step from which the run resumes; later rows of the log are ignored.
             comm: All ranks.
         """
         if not self._name or self.metric != self._configured_metric:
             return
-        row: Mapping[str, Any] = {}
-        if metrics_file and comm.rank == 0:
-            row = read_last_metrics_record(metrics_file, "eval", step) or {}
-        value, best_step, since, eval_step = comm.broadcast_json(
-            [row.get(key) for key in ("best", "best_step", "since_best", "step")]
-        )
-        if value is not None:
-            self.value = float(value)
-            self.step = best_step
-            self.evals_since_best = since
-            self._last_eval_step = eval_step
+        file = folder.path / BEST_MODEL_FILE
+        found = None
+        if comm.rank == 0:
+            found = read_last_metrics_record(folder.metrics, "eval", step), read_best_entry(file)
+        row, saved = comm.broadcast_json(found)
+        if row:
+            self._restore_best(row, row["step"])
+        if saved and saved["metric"] == self.metric:
+            self.saved = saved
+        elif saved == {} and self.value is not None:  # up to release 0.10.0, the file has no entry
+            self.saved = {"metric": self.metric, "value": self.value, "step": self.step}
+        elif self.value is not None and comm.rank == 0:
+            warn_user(
+                f"warning: {file}, the model of step {self.step}, is missing or damaged. If the "
+                "run trains on, the best of its later models takes that place"
+            )

@@ -72,7 +72,9 @@ class Evaluator:
             results, by_variable, custom = self.measure()
             is_best = stopping.update_best_metric(results | custom, ctx.clock.step)
             if is_best and ctx.comm.rank == 0:
-                ctx.logger.save_best_model(cpu_state_dict(ctx))
+                model = cpu_state_dict(ctx)
+                model.best = stopping.saved
+                ctx.logger.save_best_model(model)
         is_last = ctx.clock.done or stopping.should_stop
         when = ctx.config.evaluate.replicas
         evaluates_replicas = when == "always" or (when == "end" and is_last)
@@ -126,7 +128,7 @@ class Evaluator:
     def schedule_state_dict(self) -> dict[str, Counter]:
         """Return the counters that decide when the next validation is due, for a checkpoint.
 
-        The name of the metric that selects the best model is included. Local.
+        The counters of early stopping are included. Local.
         """
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
         return {**fired, "seeds_validation": self._is_seeded, **self.early_stopping.state_dict()}

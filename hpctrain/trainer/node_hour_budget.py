@@ -99,9 +99,10 @@ class NodeHourBudget:
         """Return the learning-rate multiplier that applies after `samples` training samples."""
         return self._schedule.segment.lr_factor_at(samples, self._schedule.final_fraction)
 
-    def lr_schedule_state_dict(self) -> dict[str, Counter]:
-        """Return the state of the budget-driven learning-rate schedule, for a checkpoint."""
-        return self._schedule.checkpoint_counters()
+    def lr_schedule_state_dict(self, clock: TrainingClock) -> dict[str, Counter]:
+        """Return the used node-seconds and the learning-rate schedule, for a checkpoint."""
+        used_s = self.used_before_s + self.nodes * clock.seconds
+        return self._schedule.checkpoint_counters() | {"used_node_s": used_s}
 
     def load_lr_schedule_state(self, counters: Mapping[str, Counter], clock: TrainingClock) -> None:
         """Restore the budget-driven learning-rate schedule from a checkpoint.
@@ -109,6 +110,8 @@ class NodeHourBudget:
         It also sets the sample count at which training ends, so training that was complete
         continues if its node-hour budget has been raised.
         """
+        # A purge may have deleted the records of earlier attempts.
+        self.used_before_s = max(self.used_before_s, float(counters.get("used_node_s") or 0))
         planned_end_holds = self._schedule.load_checkpoint_counters(counters)
         if planned_end_holds and self._schedule.segment.end:
             clock.total_samples = self._schedule.segment.end

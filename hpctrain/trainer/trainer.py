@@ -175,7 +175,7 @@ class Trainer:
         if ctx.data_fingerprint:
             counters["data"] = ctx.data_fingerprint
         if ctx.budget:
-            counters |= ctx.budget.lr_schedule_state_dict()
+            counters |= ctx.budget.lr_schedule_state_dict(ctx.clock)
         counters |= ctx.unused_params.never_used_state_dict()
         counters |= modes_state_dict(ctx.flat)
         replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))

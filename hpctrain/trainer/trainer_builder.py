@@ -282,8 +282,9 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
             keeper.release()
         if checkpoint.size != ctx.comm.size:  # the saved RNG states belong to other ranks
             rng.seed_per_rank(ctx.clock.samples)
-    metrics = run_manager.claimed_run.folder.metrics if run_manager.claimed_run else None
-    trainer.evaluator.early_stopping.restore_from_metrics_file(metrics, ctx.clock.step, ctx.comm)
+        assert run_manager.claimed_run
+        folder = run_manager.claimed_run.folder
+        trainer.evaluator.early_stopping.restore_from_files(folder, ctx.clock.step, ctx.comm)
 
 
 def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> DataSets:

@@ -113,7 +113,7 @@ def test_an_exception_is_reported_with_its_kind_and_step(run, kind, expected, te
     assert (report.kind, report.exit_code) == (kind, expected)
     assert report.step in (4, 5), "a configured run's model has one pass before its first step"
     assert text in report.traceback
-    assert nodes.exists() == (kind == "device")
+    assert any(nodes.parent.glob("nodes.*")) == (kind == "device")
 
 
 def test_a_stopped_rank_ends_the_attempt_with_a_code_that_is_retried(run):

@@ -11,6 +11,7 @@ container, and therefore calls no program of the scheduler.
 
 from __future__ import annotations
 
+import glob
 import os
 import shlex
 import shutil
@@ -180,7 +181,8 @@ def _decide_after_attempt(variables: _Variables) -> None:
             )
         shutil.rmtree(variables["reports"], ignore_errors=True)
         with suppress(OSError):
-            _lost_hosts_file(variables).unlink()
+            for file in _list_lost_hosts_files(variables):
+                file.unlink()
     nodes = shlex.join(decision.nodes)
     reply = f"action={decision.action} rc={code} pause_s={decision.pause_s} chosen=({nodes})"
     needs_memory = any(report.kind == "memory" for report in attempt.reports)
@@ -283,7 +285,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
         reports.insert(0, FailureReport("lost", exit_code=0, host="", origin=origin))
     stalls = folder.path / STALLS_FILE
     advice = f". If the program hangs, {stalls} shows where" if stalls.exists() else ""
-    lost_file = _lost_hosts_file(variables)
+    lost_files = _list_lost_hosts_files(variables)
     # `run_code` is "" if this attempt wrote no status.json, and "null" if the file has no exit
     # code.
     run_code = variables["run_code"]
@@ -301,7 +303,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
         launcher_keeps_code=variables["launcher_keeps_code"] == "yes",
         interruption=variables["interruption"],
         reports=reports,
-        lost_hosts=lost_file.read_text().split() if lost_file.exists() else (),
+        lost_hosts=[host for file in lost_files for host in file.read_text().split()],
         healthy_nodes=variables["healthy"].split() if "healthy" in variables else None,
         run=str(folder.path),
         has_trained=progress > 0 or _has_logged_step(first_training.path),
@@ -356,8 +358,9 @@ def _history_file(variables: _Variables, job_id: str) -> Path:
     return Path(f"{variables['state']}.{job_id}.json")
 
 
-def _lost_hosts_file(variables: _Variables) -> Path:
-    return Path(f"{variables['reports']}.nodes")
+def _list_lost_hosts_files(variables: _Variables) -> list[Path]:
+    reports = Path(variables["reports"])
+    return sorted(reports.parent.glob(f"{glob.escape(reports.name)}.nodes*"))
 
 
 def _log(variables: _Variables, text: str) -> None:

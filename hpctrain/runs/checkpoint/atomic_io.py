@@ -8,7 +8,7 @@ import os
 import re
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from hpctrain.atomic_file import replace_atomically
@@ -45,7 +45,7 @@ def write_atomic(path: Path, data: bytes, mode: int = 0o666) -> None:
     with replace_atomically(path) as temp, open(_create_new_file(temp, mode), "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        fsync(file.fileno())
     fsync_folder(path.parent)
 
 
@@ -67,7 +67,7 @@ def truncate_atomic(path: Path, size_bytes: int, before: Callable[[], None]) -> 
                 new.write(block)
                 left_bytes -= len(block)
             new.flush()
-            os.fsync(new.fileno())
+            fsync(new.fileno())
         before()
     fsync_folder(path.parent)
 
@@ -109,19 +109,25 @@ def reopen_if_replaced(
                 shutil.copyfileobj(old, new)
         log.warning("%s was removed while the run writes it; it has been restored in full", path)
     reopened = os.open(path, os.O_WRONLY | os.O_APPEND)
-    os.close(descriptor)
+    with suppress(OSError):  # NFS reports the old file's failed writes here
+        os.close(descriptor)
     return reopened
+
+
+def fsync(descriptor: int) -> None:
+    """Flush a file or folder to the disk, unless its file system lacks that call, as FUSE may."""
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
+            raise
 
 
 def fsync_folder(path: Path) -> None:
     """Flush a folder's directory entries to the disk, which makes a rename durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(descriptor)
-    except OSError as error:
-        # Some file systems (FUSE, older SMB) cannot flush a folder and keep names in order anyway.
-        if error.errno != errno.EINVAL:
-            raise
+        fsync(descriptor)
     finally:
         os.close(descriptor)
 

@@ -32,7 +32,7 @@ from typing import Any, Literal
 import numpy as np
 
 from hpctrain.clock import IntervalTrigger
-from hpctrain.errors import HpctrainError, NonFinite, WriteTimeoutError
+from hpctrain.errors import HpctrainError, NonFinite, TransientIOError, WriteTimeoutError
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import DISK_FULL_ERRNOS, write_error_class
 from hpctrain.runs.checkpoint.background_tasks import (
@@ -58,6 +58,8 @@ N_PROGRESS_VALUES = 3
 
 _DEFAULT_INTERVAL_S = 600.0
 _VISIBILITY_TIMEOUT_S = 60.0
+_RETRY_WAIT_S = 5.0
+"""The pause before a final checkpoint is retried. A quota counts deleted files for a while."""
 _DISK_FULL_MESSAGES = {os.strerror(number) for number in DISK_FULL_ERRNOS}
 
 
@@ -264,16 +266,16 @@ class Checkpointer:
 
         A checkpoint is needed if training `stopped` early, if `at_end` is set, if the previous
         checkpoint failed, or if one is still postponed. Call it again afterwards: a checkpoint that
-        hit a full disk is retried once, after those that it replaces have been deleted. `moved`
-        means that the state has changed since the last checkpoint without a step. The result is
-        identical on all ranks.
+        hit an outage is retried once, and so is one that hit a full disk, after those that it
+        replaces have been deleted. `moved` means that the state has changed since the last
+        checkpoint without a step. The result is identical on all ranks.
         """
         if moved:
             self._n_final_saves = 1
             return True
         missing = self._overdue or (self.last_outcome is not None and not self.last_outcome.ok)
         is_needed = (stopped or self.config.at_end or missing) and self.saved_step != step
-        max_tries = 2 if self._is_disk_full else 1
+        max_tries = 2 if self._is_disk_full or self._is_outage else 1
         due = is_needed and self._n_final_saves < max_tries
         if due:
             self._n_final_saves += 1
@@ -402,8 +404,8 @@ class Checkpointer:
         written = self._withheld_folder if self.is_withheld else self._temp_folder
         manifest.finalize_checkpoint_folder(written, self._step, self.attempt)
         try:
-            self._delete_old_checkpoints(self.config.keep)
-        except OSError as error:
+            self._delete_old_checkpoints(self.config.keep, self._step)
+        except (OSError, TransientIOError) as error:
             # The new checkpoint is complete, so a failed deletion does not fail the save.
             log.warning("an old checkpoint could not be deleted: %s", error)
 
@@ -411,12 +413,19 @@ class Checkpointer:
         shutil.rmtree(self._temp_folder, ignore_errors=True)
         if self._n_final_saves and self._is_disk_full:
             # Make room for the retry, by deleting the checkpoint that it would replace.
-            self._delete_old_checkpoints(self.config.keep - 1)
+            self._delete_old_checkpoints(self.config.keep - 1, self.saved_step or 0)
+        if self._n_final_saves == 1 and (self._failure_errno == errno.EDQUOT or self._is_outage):
+            time.sleep(_RETRY_WAIT_S)
 
-    def _delete_old_checkpoints(self, keep: int) -> None:
+    def _delete_old_checkpoints(self, keep: int, spared_step: int) -> None:
         with suppress(OSError):
             self.before_change()
-        manifest.prune_checkpoints(self.folder, keep, self.attempt, self._refused)
+        spared = manifest.step_folder_name(spared_step)
+        manifest.prune_checkpoints(self.folder, keep, self.attempt, self._refused, spared)
+
+    @property
+    def _is_outage(self) -> bool:
+        return write_error_class(self._failure_errno) is WriteTimeoutError
 
     @property
     def _is_disk_full(self) -> bool:

@@ -118,7 +118,17 @@ def writer_of(name: str) -> int:
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
-    """List the complete checkpoints in a folder, newest first, without verifying them.
+    """List the checkpoints that have a manifest, newest first, without verifying them.
+
+    Raises:
+        TransientIOError: The file system has failed.
+    """
+    with raise_transient_read_errors(folder):
+        return [path for path in list_step_folders(folder) if file_mode(path / MANIFEST_FILE)]
+
+
+def list_step_folders(folder: Path) -> list[Path]:
+    """List the folders of published checkpoints, newest first, also those that a purge has emptied.
 
     Returns an empty list if the folder does not exist.
 
@@ -209,7 +219,7 @@ def find_latest_checkpoint(
         TransientIOError: The file system has failed. No older checkpoint is tried.
     """
     rejected: list[RejectedCheckpoint] = []
-    for path in list_checkpoints(folder):
+    for path in list_step_folders(folder):
         try:
             valid = verify_checkpoint(path, check)
         except DataError as error:
@@ -264,7 +274,7 @@ def list_withheld(folder: Path) -> list[Path]:
 
 
 def remove_partial_checkpoints(folder: Path) -> None:
-    """Delete half-written and half-deleted checkpoints left by killed jobs. Rank 0 only.
+    """Delete half-written, half-deleted and emptied checkpoints. Rank 0 only.
 
     Call it only while no rank of this run is writing and no other process uses the folder.
     """
@@ -274,7 +284,10 @@ def remove_partial_checkpoints(folder: Path) -> None:
         replaced = False
         if match := _COMPLETE_RE.fullmatch(path.name):
             step, old_suffix = match.groups()
-            replaced = bool(old_suffix) and (folder / step_folder_name(int(step))).exists()
+            successor = folder / step_folder_name(int(step)) / MANIFEST_FILE
+            replaced = bool(old_suffix) and successor.exists()
+            with suppress(OSError):  # removes only a folder that a purge has emptied
+                path.rmdir()
         if _LEFTOVER_RE.fullmatch(path.name) or replaced:
             shutil.rmtree(path, ignore_errors=True)
 
@@ -302,9 +315,9 @@ def finalize_checkpoint_folder(temporary: Path, step: int, attempt: int) -> None
 
 
 def prune_checkpoints(
-    folder: Path, keep: int, attempt: int, rejected: Collection[str] = ()
+    folder: Path, keep: int, attempt: int, rejected: Collection[str] = (), spared: str = ""
 ) -> None:
-    """Delete all but the newest `keep` checkpoints. Rank 0 only.
+    """Delete all but the newest `keep` checkpoints, and never the one named `spared`. Rank 0 only.
 
     Those in `rejected` are neither counted nor deleted, since the user may want to inspect them.
 
@@ -313,7 +326,8 @@ def prune_checkpoints(
     """
     valid = [path for path in list_checkpoints(folder) if path.name not in rejected]
     for path in valid[max(keep, 1) :]:  # the newest one always stays
-        _delete_checkpoint(path, attempt)
+        if path.name != spared:
+            _delete_checkpoint(path, attempt)
 
 
 def _delete_checkpoint(path: Path, attempt: int) -> None:

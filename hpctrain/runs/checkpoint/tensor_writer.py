@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import ctypes
 import json
-import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
+from hpctrain.runs.checkpoint.atomic_io import fsync
 from hpctrain.runs.checkpoint.hashing import hash_chunks
 from hpctrain.runs.checkpoint.tensor_reader import as_chunks
 
@@ -75,7 +75,7 @@ def _write_chunks(path: Path, chunks: Iterator[memoryview]) -> Iterator[memoryvi
                 _start_writeback(file.fileno())
                 cached_bytes = 0
         file.flush()
-        os.fsync(file.fileno())
+        fsync(file.fileno())
 
 
 def _start_writeback(descriptor: int) -> None:

@@ -20,7 +20,12 @@ from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.lock import lease as leases
 from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, RunFolderLock, RunLockedError
-from hpctrain.runs.lock.select_run_folder import RUNS_DIR, SelectedRunFolder, select_run_folder
+from hpctrain.runs.lock.select_run_folder import (
+    RUNS_DIR,
+    SelectedRunFolder,
+    select_run_folder,
+    warn_if_purged,
+)
 from hpctrain.runs.lock.shared_verification import verify_on_all_ranks, verify_until_answer
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
@@ -99,10 +104,11 @@ def open_and_lock_run_folder(
     with ExitStack() as stack:
         checkpoint = lease = None
         if comm.rank == 0:
-            with sharing_errors(comm):
+            with sharing_errors(comm), _explaining_os_errors(out or base):
                 choice, lease = _select_and_lock_folder(name, out, resume, base)
                 stack.callback(_unlock_and_remove_if_unused, lease)
                 check_run_format_versions(choice.folder.path)
+                warn_if_purged(choice.folder.path)
                 manifest.remove_partial_checkpoints(choice.folder.checkpoints)
                 for leftover in choice.folder.path.glob(f"{BEST_MODEL_FILE}.tmp-*"):
                     leftover.unlink(missing_ok=True)
@@ -123,6 +129,14 @@ def open_and_lock_run_folder(
         log_file = folder.rank_log_path(comm.rank)
         stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
         yield run
+
+
+@contextmanager
+def _explaining_os_errors(folder: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise make_write_error(folder, error) from None
 
 
 @contextmanager
@@ -205,8 +219,6 @@ def _select_and_lock_folder(
                 raise
             busy.append(path)  # the user has not named this folder, so try another one
             continue
-        except OSError as error:
-            raise make_write_error(path, error) from None
         try:
             _settle_withheld_checkpoint(lease)
             if out is not None or choice.resumes:
@@ -229,14 +241,11 @@ def _settle_withheld_checkpoint(lease: RunFolderLock) -> None:
         status = read_status(lease.run)
         has_failed = status is not None and status.state != "running"
         step, attempt = map(int, re.findall(r"\d+", path.name))
-        try:
-            if not has_failed and leases.was_taken_elsewhere(lease.run, lease.number - 1):
-                manifest.finalize_checkpoint_folder(path, step, attempt)
-            else:
-                aside = path.rename(path.with_suffix(f".unused-{attempt}"))
-                warn_user(f"the script did not exit with 0, so the run trains on; {aside} is kept")
-        except OSError as error:
-            raise make_write_error(path, error) from None
+        if not has_failed and leases.was_taken_elsewhere(lease.run, lease.number - 1):
+            manifest.finalize_checkpoint_folder(path, step, attempt)
+        else:
+            aside = path.rename(path.with_suffix(f".unused-{attempt}"))
+            warn_user(f"the script did not exit with 0, so the run trains on; {aside} is kept")
 
 
 def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:

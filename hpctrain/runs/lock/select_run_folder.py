@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from stat import S_ISDIR
 
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import file_mode
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
@@ -62,6 +63,9 @@ def select_run_folder(
         old = find_resumable_run(name, base, busy) if resume == "auto" else None
         if old is not None:
             return _select_for_next_launch(old, resumes=True, note=f"continues {old}")
+        earlier = _list_numbered_runs(name, base)
+        if resume == "auto" and earlier:
+            warn_if_purged(earlier[0][1])
         new = _create_numbered_folder(name, base)
         hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
         return SelectedRunFolder(RunFolder(new), resumes=False, note=f"new run {new}{hint}")
@@ -99,8 +103,18 @@ def _is_user_file(name: str) -> bool:
 
 def has_checkpoint(path: Path) -> bool:
     """Return True if the run folder holds a complete checkpoint, without verifying it."""
-    folders = manifest.list_checkpoints(path / "checkpoints")
-    return any(file_mode(folder / manifest.MANIFEST_FILE) for folder in folders)
+    return bool(manifest.list_checkpoints(path / "checkpoints"))
+
+
+def warn_if_purged(path: Path) -> None:
+    """Warn if a run has no checkpoint, but still has the folder of one."""
+    with suppress(PermissionError):  # a colleague's run
+        emptied = manifest.list_step_folders(path / "checkpoints")
+        if emptied and not has_checkpoint(path):
+            warn_user(
+                f"warning: the files of {emptied[0]} are gone, as after a purge of scratch space. "
+                "That run cannot be resumed, so the training starts over"
+            )
 
 
 def _ever_wrote_checkpoint(path: Path) -> bool:
@@ -176,13 +190,16 @@ def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
 def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
     """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint.
 
-    Folders in `busy`, which other jobs are using, are skipped. Returns None if there is none.
+    Folders in `busy`, which other jobs are using, are skipped, and so are a colleague's private
+    ones. Returns None if there is none.
     """
     for _, path in _list_numbered_runs(name, base):
-        status = read_status(path)
-        is_excluded = status and (status.state == "complete" or _is_running_without_lock(status))
-        if not is_excluded and path not in busy and has_checkpoint(path):
-            return path
+        with suppress(PermissionError):
+            if path in busy or not has_checkpoint(path):
+                continue
+            status = read_status(path)
+            if not (status and (status.state == "complete" or _is_running_without_lock(status))):
+                return path
     return None
 
 

@@ -12,13 +12,20 @@ import math
 import os
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
 from hpctrain.errors import WriteError
-from hpctrain.runs.checkpoint.atomic_io import format_os_error, reopen_if_replaced, truncate_atomic
+from hpctrain.runs.checkpoint.atomic_io import (
+    format_os_error,
+    fsync,
+    reopen_if_replaced,
+    truncate_atomic,
+    write_error_class,
+)
 from hpctrain.runs.lock.lease import FolderLockLostError
 from hpctrain.runs.metrics.async_writer import Submit, Task, no_op, run_synchronously
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
@@ -33,13 +40,16 @@ EVAL_METRICS = ("loss", "rmse", "accuracy")
 _Writer = TypeVar("_Writer", bound="JsonlWriter")
 
 _MAX_PENDING_LINES = 50_000
+_MAX_UNSYNCED_LINES = 10_000
+_APPEND_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT
 
 
 class JsonlWriter:
     """Appends lines to a JSON lines file. A context manager for rank 0 only.
 
-    Each line is flushed to the operating system. While the disk is full or slow, the last 50,000
-    lines are buffered in memory and written as soon as possible.
+    Each line is flushed to the operating system, and stays in memory until an fsync succeeds,
+    because NFS reports errors late. After any error, the file is opened again and these lines are
+    rewritten. While the disk is full or slow, the last 50,000 lines wait in memory.
 
     Args:
         path: The file.
@@ -67,10 +77,16 @@ class JsonlWriter:
         self._lock = threading.Lock()
         self._pending: list[bytes] = []
         self._n_dropped = 0
-        self._warned = False
+        self._unsynced: list[bytes] = []
+        """The lines that were written since the last successful fsync."""
+        self._synced: os.stat_result | None = None
+        """The file's inode and size before those lines, or None if nothing is in doubt."""
+        self._error: OSError | None = None
+        """The error of the last write, if it has failed."""
+        self._is_closed = False
         try:
             _drop_lines_after_step(path.resolve(), step, check_lease)
-            self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
+            self._file = os.open(path, _APPEND_FLAGS, 0o666)
         except OSError as error:
             raise make_write_error(path, error) from None
 
@@ -79,37 +95,32 @@ class JsonlWriter:
         self._buffer_lines([], encode_json_line(line).encode() + b"\n")
         self._submit(self.write_buffered_lines)
 
-    def write_buffered_lines(self) -> None:
+    def write_buffered_lines(self, *, syncs: bool = False) -> None:
         """Write the buffered lines to the file, or keep them if that fails. Not thread-safe."""
-        with self._lock:
-            lines = self._pending
-            self._pending = []
-        if not lines:
-            return
-        block = b"".join(lines)
-        try:
-            self._file = reopen_if_replaced(self.path, self._file, self._check_lease)
-            before = os.fstat(self._file).st_size
-            written = os.write(self._file, block)
-            if written < len(block):
-                # A full disk causes a partial write. Roll it back, so that no half line remains.
-                os.ftruncate(self._file, before)
-                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
-        except OSError as error:
-            self._buffer_lines(lines)
-            if not self._warned:
-                log.warning("%s: %s; lines wait in memory", self.path, format_os_error(error))
-            self._warned = True
-        else:
-            self._warned = False
+        earlier_error = self._error
+        for _ in range(2):  # a stale file works as soon as it is opened again
+            try:
+                self._write(syncs or len(self._unsynced) >= _MAX_UNSYNCED_LINES)
+            except OSError as error:
+                self._error = error
+                self._buffer_lines(self._unsynced)
+                self._unsynced = []
+                self._close_file()
+            else:
+                self._error = None
+                return
+        if self._error and not earlier_error:
+            log.warning("%s: %s; lines wait in memory", self.path, format_os_error(self._error))
 
     def flush_to_disk(self) -> None:
         """Write the buffered lines and fsync the file. Not thread-safe."""
-        self.write_buffered_lines()
-        try:
-            os.fsync(self._file)
-        except OSError as error:
-            log.warning("%s: %s", self.path, format_os_error(error))
+        self.write_buffered_lines(syncs=True)
+
+    def raise_if_outage(self) -> None:
+        """Raise the last write's error, unless it had none or the disk was only full."""
+        error = self._error
+        if error and write_error_class(error.errno) is not WriteError:
+            raise OSError(error.errno, error.strerror, str(self.path))
 
     def close(self) -> None:
         """Flush the buffered lines to the disk and close the file.
@@ -117,13 +128,54 @@ class JsonlWriter:
         Raises:
             WriteError: Some lines could not be written.
         """
-        if self._file < 0:  # closed already
+        if self._is_closed:
             return
+        self._is_closed = True
         self.flush_to_disk()
-        os.close(self._file)
-        self._file = -1
+        self._close_file()
         if missing := len(self._pending) + self._n_dropped:
-            raise WriteError(f"{self.path}: {missing} lines could not be written (disk full?)")
+            error = self._error or OSError("too many waited in memory")
+            raise write_error_class(error.errno)(
+                f"{self.path}: {missing} lines could not be written: {error.strerror or error}"
+            )
+
+    def _write(self, syncs: bool) -> None:
+        with self._lock:
+            lines = self._pending
+            self._pending = []
+        self._unsynced += lines
+        if lines:
+            self._open_file()
+            block = b"".join(lines)
+            before = os.fstat(self._file)
+            if self._synced is None or self._synced.st_ino != before.st_ino:
+                self._synced = before
+                self._unsynced = lines  # earlier ones went into a file that has been replaced
+            if os.write(self._file, block) < len(block):
+                # A full disk causes a partial write. Roll it back, so that no half line remains.
+                os.ftruncate(self._file, before.st_size)
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self.path))
+        if syncs and self._unsynced:
+            fsync(self._file)
+            self._unsynced = []
+            self._synced = None
+
+    def _open_file(self) -> None:
+        """Make sure that the file is open. After an error, cut off the lines that are in doubt."""
+        if self._file >= 0:
+            self._file = reopen_if_replaced(self.path, self._file, self._check_lease)
+            return
+        self._check_lease()
+        self._file = os.open(self.path, _APPEND_FLAGS, 0o666)
+        present = os.fstat(self._file)
+        synced = self._synced
+        if synced and synced.st_ino == present.st_ino and synced.st_size < present.st_size:
+            os.ftruncate(self._file, synced.st_size)
+
+    def _close_file(self) -> None:
+        with suppress(OSError):  # it may be stale, or closed already
+            os.close(self._file)
+        self._file = -1
 
     def __enter__(self: _Writer) -> _Writer:
         return self
@@ -131,6 +183,7 @@ class JsonlWriter:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if isinstance(error, FolderLockLostError):
             self._pending = []  # the file now belongs to another job
+            self._unsynced = []
         try:
             self.close()
         except WriteError as unwritten:

@@ -406,13 +406,15 @@ class RunLogger:
 
         Raises:
             FolderLockLostError: Another job has taken the run over.
-            OSError: The best model could not be written.
+            OSError: The best model could not be written, or an outage has kept lines from the logs.
         """
         best = self._best
         self._flush_pending_writes()
         if best and self._best is best:  # a successful write would have cleared `_best`
             number = self._best_errno or errno.EIO
             raise OSError(number, os.strerror(number), BEST_MODEL_FILE)
+        for lines in filter(None, (self._recorder, self._plan)):
+            lines.raise_if_outage()
 
     def _flush_pending_writes(self) -> None:
         if self._writer:
@@ -431,7 +433,8 @@ class RunLogger:
         try:
             self.flush()
         except OSError as error:
-            message = f"{self.folder}/{BEST_MODEL_FILE} is not written: {format_os_error(error)}"
+            file = os.path.basename(error.filename)
+            message = f"{self.folder}/{file} is not written: {format_os_error(error)}"
             raise write_error_class(error.errno)(message) from None
         for lines in (self._recorder, self._plan):
             if lines:

@@ -256,6 +256,7 @@ class AbortAllRanksGuard:
         """Print an exception and end all ranks with its exit code. Local."""
         report_failure(error)  # before any delay, in which another rank may abort this one
         code = exit_code_for_exception(error)
+        error = errors.explain_outage(error)
         if isinstance(error, errors.HpctrainError):
             delay_s = _NONZERO_RANK_DELAY_S if self._rank > 0 else 0.0
             self.abort_all_ranks(code, _format_error(error), delay_s)

@@ -10,7 +10,9 @@ from collections.abc import Iterable
 log = logging.getLogger(__name__)
 
 FAILED_NODES_ENV = "HPCTRAIN_FAILED_NODES"
-"""Environment variable that names the file in which the job script expects the nodes."""
+"""Environment variable that names the file in which the job script expects the nodes. Each host
+adds its name to that of the file, because NFS loses lines that several hosts append to one file.
+"""
 
 
 def record_failed_nodes(hosts: Iterable[str], n_nodes: int) -> None:
@@ -34,7 +36,7 @@ def _append_names(names: set[str]) -> None:
     if not path:
         return
     try:
-        with open(path, "a") as file:
+        with open(f"{path}.{socket.gethostname()}", "a") as file:
             file.write("".join(f"{name}\n" for name in sorted(names)))
     except OSError as error:
         log.warning("the next attempt cannot avoid %s: %s", ", ".join(sorted(names)), error)

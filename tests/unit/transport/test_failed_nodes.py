@@ -1,5 +1,7 @@
 """The ranks tell the job script which nodes made the run fail."""
 
+import socket
+
 import pytest
 
 from hpctrain.transport.failure_detection.failed_nodes import FAILED_NODES_ENV, record_failed_nodes
@@ -19,10 +21,11 @@ def test_failed_nodes_are_recorded_only_if_they_are_a_minority(
     hosts, n_nodes, recorded, tmp_path, monkeypatch
 ):
     path = tmp_path / "nodes"
-    path.write_text("earlier\n")
+    own_file = tmp_path / f"nodes.{socket.gethostname()}"
+    own_file.write_text("earlier\n")
     monkeypatch.setenv(FAILED_NODES_ENV, str(path))
     record_failed_nodes(hosts, n_nodes)
-    assert path.read_text() == f"earlier\n{recorded}"
+    assert own_file.read_text() == f"earlier\n{recorded}"
 
 
 def test_a_file_that_cannot_be_written_does_not_keep_the_job_from_ending(
