@@ -71,12 +71,21 @@ def describe_compared_samples(module: nn.Module, samples: Samples, pass_size: in
 def _time_limit(seconds: float) -> Iterator[None]:
     """Raise `_OutOfTime` in this thread after a time. Signals would reach only the main thread."""
     target = ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_OutOfTime)
-    timer = threading.Timer(seconds, ctypes.pythonapi.PyThreadState_SetAsyncExc, target)
-    timer.start()
+    has_ended = threading.Event()
+    is_late = threading.Event()
+
+    def interrupt() -> None:
+        while not has_ended.wait(seconds):  # again and again, since native code may swallow it
+            is_late.set()
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(*target)
+
+    threading.Thread(target=interrupt, name="time limit", daemon=True).start()
     try:
         yield
     finally:
-        timer.cancel()
+        has_ended.set()
+        if is_late.is_set():  # native code may have turned it into another exception
+            raise _OutOfTime
 
 
 class _Trials:

@@ -300,10 +300,12 @@ def test_a_colleagues_private_run_is_skipped_or_named(tmp_path, monkeypatch):
         train(None, 4, resume=str(private))
 
 
-def test_the_command_line_reports_an_outage_without_a_traceback(tmp_path, monkeypatch, capsys):
+def test_the_command_line_reports_an_outage_without_a_traceback(tmp_path, monkeypatch):
+    printed = []
+    monkeypatch.setattr("hpctrain.cli.main.print_to_real_stderr", lambda _, t: printed.append(t))
     monkeypatch.setattr(run_status, "find_current_training", lambda _: fail(errno.EIO, "a"))
     assert run_command_line(["status", str(tmp_path)]) == EXIT_PROCESS_LOST
-    assert "a: Input/output error. The file system has failed" in capsys.readouterr().err
+    assert printed == ["a: Input/output error. The file system has failed, so try again"]
 
 
 class SingleFault:

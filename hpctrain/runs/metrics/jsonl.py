@@ -41,7 +41,6 @@ _Writer = TypeVar("_Writer", bound="JsonlWriter")
 
 _MAX_PENDING_LINES = 50_000
 _MAX_UNSYNCED_LINES = 10_000
-_APPEND_FLAGS = os.O_WRONLY | os.O_APPEND | os.O_CREAT
 
 
 class JsonlWriter:
@@ -86,7 +85,7 @@ class JsonlWriter:
         self._is_closed = False
         try:
             _drop_lines_after_step(path.resolve(), step, check_lease)
-            self._file = os.open(path, _APPEND_FLAGS, 0o666)
+            self._file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o666)
         except OSError as error:
             raise make_write_error(path, error) from None
 
@@ -95,12 +94,19 @@ class JsonlWriter:
         self._buffer_lines([], encode_json_line(line).encode() + b"\n")
         self._submit(self.write_buffered_lines)
 
-    def write_buffered_lines(self, *, syncs: bool = False) -> None:
+    def write_buffered_lines(self) -> None:
         """Write the buffered lines to the file, or keep them if that fails. Not thread-safe."""
+        self._write_or_keep(syncs=len(self._unsynced) >= _MAX_UNSYNCED_LINES)
+
+    def flush_to_disk(self) -> None:
+        """Write the buffered lines and fsync the file. Not thread-safe."""
+        self._write_or_keep(syncs=True)
+
+    def _write_or_keep(self, *, syncs: bool) -> None:
         earlier_error = self._error
         for _ in range(2):  # a stale file works as soon as it is opened again
             try:
-                self._write(syncs or len(self._unsynced) >= _MAX_UNSYNCED_LINES)
+                self._write(syncs)
             except OSError as error:
                 self._error = error
                 self._buffer_lines(self._unsynced)
@@ -111,10 +117,6 @@ class JsonlWriter:
                 return
         if self._error and not earlier_error:
             log.warning("%s: %s; lines wait in memory", self.path, format_os_error(self._error))
-
-    def flush_to_disk(self) -> None:
-        """Write the buffered lines and fsync the file. Not thread-safe."""
-        self.write_buffered_lines(syncs=True)
 
     def raise_if_outage(self) -> None:
         """Raise the last write's error, unless it had none or the disk was only full."""
@@ -161,16 +163,18 @@ class JsonlWriter:
             self._synced = None
 
     def _open_file(self) -> None:
-        """Make sure that the file is open. After an error, cut off the lines that are in doubt."""
+        """Make sure that the file is open. After an error, go back to the first line in doubt."""
         if self._file >= 0:
             self._file = reopen_if_replaced(self.path, self._file, self._check_lease)
             return
         self._check_lease()
-        self._file = os.open(self.path, _APPEND_FLAGS, 0o666)
+        # The lines are overwritten, because a full disk would not take them again once cut off.
+        self._file = os.open(self.path, os.O_WRONLY | os.O_CREAT, 0o666)
         present = os.fstat(self._file)
         synced = self._synced
-        if synced and synced.st_ino == present.st_ino and synced.st_size < present.st_size:
-            os.ftruncate(self._file, synced.st_size)
+        if not (synced and synced.st_ino == present.st_ino and synced.st_size <= present.st_size):
+            self._synced = synced = present
+        os.lseek(self._file, synced.st_size, os.SEEK_SET)
 
     def _close_file(self) -> None:
         with suppress(OSError):  # it may be stale, or closed already

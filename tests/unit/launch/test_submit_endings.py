@@ -81,7 +81,9 @@ def test_exit_code_in_status_file_overrides_the_launcher(launcher, runs):
     runs.plan(*[f"says:stopped:{launcher}"] * 4)
     for start in range(4):
         runs.prepare_status("stopped", "stopped", 75)
-        (runs.work_dir / f"runs/run/checkpoints/step-{100 + start:08d}").mkdir(parents=True)
+        checkpoint = runs.work_dir / f"runs/run/checkpoints/step-{100 + start:08d}"
+        checkpoint.mkdir(parents=True)
+        (checkpoint / "manifest.json").touch()
         code, output = runs.run_script(SLURM_RESTART_COUNT=start)
         assert code == 75, "a good end never counts as a failure"
         assert f"the launcher ended with {launcher}, the run with 75" in output
@@ -194,7 +196,8 @@ def test_after_a_stop_and_a_new_submit_one_job_is_in_the_queue(runs):
 
 
 def test_new_checkpoint_resets_the_failure_count(runs):
-    save = 'kill) [[ $n != [24] ]] || mkdir "$out/checkpoints/step-0000000$n";'
+    manifest = "$out/checkpoints/step-0000000$n/manifest.json"
+    save = f'kill) [[ $n != [24] ]] || install -D /dev/null "{manifest}";'
     runs.add("hpctrain", HPCTRAIN.replace("kill)", save))
     runs.plan(*["kill"] * 7)
     # Counted as 1, 1 2, 1 2 3: the last one ends the run.

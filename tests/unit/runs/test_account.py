@@ -134,6 +134,7 @@ def test_unrecorded_time_is_reported_as_unmeasured(tmp_path):
     write_attempt(tmp_path, 1, ("7", 0), 0, (0, 300), saved=[100, 200])
     write_attempt(tmp_path, 2, ("7", 900), 900, (150, 400), saved=[350])
     (tmp_path / "checkpoints/step-00000350").mkdir(parents=True)
+    (tmp_path / "checkpoints/step-00000350/manifest.json").touch()
     account = read_account(tmp_path)
     seconds = total_seconds(account)
     assert (seconds["repeated_steps"], seconds["unexplained"]) == (100 + 50, 100)

@@ -133,7 +133,7 @@ def full_disk(monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    return lambda: monkeypatch.setattr(jsonl, "reopen_if_replaced", full)
+    return lambda: monkeypatch.setattr(jsonl.JsonlWriter, "_open_file", full)
 
 
 def test_lines_that_stay_unwritten_are_an_error_at_the_end(tmp_path, full_disk):

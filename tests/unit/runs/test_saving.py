@@ -86,7 +86,7 @@ def test_unwritable_metrics_fail_the_run_and_name_the_valid_checkpoint(tmp_path,
     def full(*_: object) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(jsonl, "reopen_if_replaced", full)
+    monkeypatch.setattr(jsonl.JsonlWriter, "_open_file", full)
     with pytest.raises(
         WriteError, match=r"metrics.jsonl: .*not be written.*step 6 is good on disk"
     ):
