@@ -42,7 +42,8 @@ step=$(sed -n "${n}p" "$FAKE/plan")
 case "$step" in fresh:*) exit "${step#fresh:}" ;; esac
 mkdir -p "$out/checkpoints"
 rm -f "$out/STOP"
-[[ $step != saves:* ]] || install -D /dev/null "$out/checkpoints/step-$(printf %08d "$n")/manifest.json"
+checkpoint=$out/checkpoints/step-$(printf %08d "$n")
+[[ $step != saves:* ]] || install -D /dev/null "$checkpoint/manifest.json"
 step=${step#saves:}
 case "$step" in
 says:*) IFS=: read -r _ name code <<<"$step"; cp "$FAKE/$name" "$out/status.json"; exit "$code" ;;
