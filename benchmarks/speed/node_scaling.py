@@ -157,6 +157,8 @@ def count_bytes(method: str, pool: Tensor, comm: Communicator) -> float:
     vector, run = build_method(method, SMALL, comm)
     start = _SHIFT * comm.rank % _SPARE
     vector.add_(pool[start : start + SMALL], alpha=1e-3)
+    if method == "top-k for Adam":
+        run()  # a job's first step also broadcasts the rule's running means
     before = comm.ledger.bytes_sent_inter
     run()
     return (comm.ledger.bytes_sent_inter - before) / period(method)
