@@ -95,7 +95,7 @@ def formula_bytes(method: str, nodes: int, n: int) -> float:
         k = DENSITY * part
         per_peer = sparse_message(part, k + 4 * math.sqrt(k)) + sparse_message(part, k)
     elif method == "top-k for Adam":
-        k = math.ceil(choose_density(nodes) * part)
+        k = choose_density(nodes) * part
         per_peer = compact_message(part, k + 4 * math.sqrt(k)) + compact_message(part, k)
     elif method == "sparse rounds":
         per_peer = sparse_message(n, SPARSE.density * n)
@@ -158,7 +158,7 @@ def count_bytes(method: str, pool: Tensor, comm: Communicator) -> float:
     start = _SHIFT * comm.rank % _SPARE
     vector.add_(pool[start : start + SMALL], alpha=1e-3)
     if method == "top-k for Adam":
-        run()  # a job's first step also broadcasts the rule's running means
+        run()  # a job's first step also looks for rare inputs
     before = comm.ledger.bytes_sent_inter
     run()
     return (comm.ledger.bytes_sent_inter - before) / period(method)
