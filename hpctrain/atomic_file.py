@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -23,3 +24,12 @@ def replace_atomically(path: Path, temporary: Path | None = None) -> Iterator[Pa
         with suppress(OSError):  # this must not hide the first error
             temporary.unlink()
         raise
+
+
+def fsync(descriptor: int) -> None:
+    """Flush a file or folder to the disk, unless its file system lacks that call, as FUSE may."""
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
+            raise

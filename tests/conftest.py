@@ -190,7 +190,7 @@ def close_leftover_logs() -> Iterator[None]:
     before = set(logger.handlers)
     yield
     for handler in set(logger.handlers) - before:
-        if isinstance(handler, logging.FileHandler):
+        if type(handler).__module__ == "hpctrain.runs.log_files":
             logger.removeHandler(handler)
             handler.close()
 

@@ -19,11 +19,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from hpctrain import __version__
-from hpctrain.atomic_file import replace_atomically
+from hpctrain.atomic_file import fsync, replace_atomically
 from hpctrain.data.dataset_registry import DownloadableFile
 from hpctrain.data.file_io import COMPRESSED, DecompressingReader, compressed_name_variants
 from hpctrain.errors import DataError, UsageError, WriteError
-from hpctrain.runs.checkpoint.atomic_io import fsync
 
 TIMEOUT_S = 30.0
 """Timeout for connecting, and for each read on the connection."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from hpctrain.atomic_file import replace_atomically
+from hpctrain.atomic_file import fsync, replace_atomically
 from hpctrain.errors import (
     DataError,
     TransientIOError,
@@ -112,15 +112,6 @@ def reopen_if_replaced(
     with suppress(OSError):  # NFS reports the old file's failed writes here
         os.close(descriptor)
     return reopened
-
-
-def fsync(descriptor: int) -> None:
-    """Flush a file or folder to the disk, unless its file system lacks that call, as FUSE may."""
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS):
-            raise
 
 
 def fsync_folder(path: Path) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.runs.checkpoint.atomic_io import fsync
+from hpctrain.atomic_file import fsync
 from hpctrain.runs.checkpoint.hashing import hash_chunks
 from hpctrain.runs.checkpoint.tensor_reader import as_chunks
 

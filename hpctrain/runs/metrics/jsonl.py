@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
+from hpctrain.atomic_file import fsync
 from hpctrain.errors import WriteError
 from hpctrain.runs.checkpoint.atomic_io import (
     format_os_error,
-    fsync,
     reopen_if_replaced,
     truncate_atomic,
     write_error_class,

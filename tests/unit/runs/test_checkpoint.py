@@ -632,6 +632,7 @@ def test_a_postponed_checkpoint_is_written_at_the_end(tmp_path):
 
 
 def test_a_failed_final_checkpoint_is_an_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_RETRY_WAIT_S", 0)
     real = checkpoint.write_snapshot
 
     def refuse(*arguments):
