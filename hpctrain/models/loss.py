@@ -42,6 +42,17 @@ _FLOAT32_SCALES = (1e-30, 1e30)
 """Targets of another magnitude come too close to the limits of float32."""
 
 
+def _extract_outputs(returned: Any) -> Tensor:
+    outputs = getattr(returned, "logits", returned)  # of a Hugging Face model
+    if not isinstance(outputs, Tensor):
+        raise ConfigError(
+            f"the model's forward returned {describe_value(outputs)}, and the built-in losses take "
+            "one tensor. Return only that tensor, or give the model a method "
+            "per_sample_loss(inputs, targets) that returns one loss per sample"
+        )
+    return outputs
+
+
 def per_sample_loss(
     module: nn.Module,
     spec: Spec,
@@ -98,13 +109,7 @@ def per_sample_loss(
             "sample"
         )
     returned = module(inputs)
-    outputs = getattr(returned, "logits", returned)  # of a Hugging Face model
-    if not isinstance(outputs, Tensor):
-        raise ConfigError(
-            f"the model's forward returned {describe_value(outputs)}, and the built-in losses take "
-            "one tensor. Return only that tensor, or give the model a method "
-            "per_sample_loss(inputs, targets) that returns one loss per sample"
-        )
+    outputs = _extract_outputs(returned)
     if outputs is not returned and spec.task == "language":
         # The model's vocabulary may be padded beyond the tokenizer's.
         spec = replace(spec, n_outputs=max(spec.n_outputs, outputs.shape[-1]))
