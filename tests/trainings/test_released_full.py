@@ -92,6 +92,8 @@ def test_a_run_of_the_file_with_smaller_micro_batches_keeps_them(tmp_path, capfd
     settings = [*few_steps(tmp_path), "name=full"]
     run = tmp_path / "run"
     train(load_config(released, [*settings, "train.epochs=1"]), run, 1, 2)
+    _, _, stored = (run / "config.toml").read_text().partition("\n")
+    (run / "config.toml").write_text(f"# hpctrain 0.9.0, format 1\n{stored}")
     train(load_config(FULL, [*settings, "train.epochs=2"]), run, 1, 2)
     assert [line["passes"] for line in lines(run, "step")] == [2, 2]
     assert capfd.readouterr().err.count("keeps batch.micro_batch = 32") == 1
