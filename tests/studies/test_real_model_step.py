@@ -11,7 +11,7 @@ from benchmarks.speed.real_model_step import CASES
 def test_cases_with_the_same_layout_share_the_plain_loop():
     jobs = benchmark.jobs_by_layout(CASES)[CASES["distilgpt2"].layout]
     ways = [job.way for job in jobs if job.model == "distilgpt2"]
-    assert ways == [*benchmark.WITH_PEERS, "script"]
+    assert ways == [*benchmark.WITH_PEERS, "many", "int4", "script"]
 
 
 @pytest.mark.parametrize("name", CASES)
@@ -19,7 +19,7 @@ def test_only_the_trainer_starts_without_the_allocators_variables(name):
     args = benchmark.parse_arguments(["--set", "lr.base=0.5"])
     for job in CASES[name].jobs:
         command = benchmark.rank_command(job, "node1", args)
-        is_trainer = job.way in ("full", "dense")
+        is_trainer = job.way in ("full", "dense", "many", "int4")
         assert ("MALLOC_MMAP_MAX_=0" in command) != is_trainer
         assert ("lr.base=0.5" in command) == is_trainer
 
