@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import io
+import json
 import logging
 import os
 import shutil
@@ -45,6 +46,7 @@ from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exc
 from hpctrain.transport.threads import RankError, run_threads
 from tests.support.recorded import lines
 
+NO_PROCESS = 2**22 + 1  # above the largest process id of Linux
 BEST = {"keep_best": "loss", "every_steps": 2}
 
 
@@ -396,6 +398,8 @@ def test_one_error_at_any_file_call_of_a_resume_and_a_stop_loses_nothing(
         return fault.seen
 
     launch(2)
+    owner = run / "claims/00000001/owner.json"  # a real first job would have ended by now
+    owner.write_text(json.dumps(json.loads(owner.read_text()) | {"pid": NO_PROCESS}))
     stopped = shutil.copytree(run, run.with_name("stopped"))
     places = resume_and_stop(None)
     assert len(places) > 100
