@@ -43,6 +43,7 @@ def submit(
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
     from hpctrain.launch.job_request import build_job_from_request
+    from hpctrain.launch.job_script.restart_logic import cut_user_part
     from hpctrain.runs.schedulers.registry import SCHEDULERS
 
     # main.py puts the words after `--` into `context.obj`, which is None without a `--`.
@@ -62,7 +63,11 @@ def submit(
     resources = launch.format_requested_resources(job, profile)
     if dry_run:
         text = launch.render_job_script(job, profile)
-        print_escaped(text, end="", flush=True)
+        if sys.stdout.isatty():  # the restart logic would scroll the user's part off the screen
+            print_escaped(cut_user_part(text), flush=True)
+            print_to_stderr("the restart logic follows here if you redirect the output to a file")
+        else:
+            print_escaped(text, end="", flush=True)
         print_to_stderr(f"the job would request {resources}")
         print_to_stderr(f"it is written for {launch.format_job_mpi(profile)}")
         _print_warnings(job.warnings)

@@ -11,7 +11,7 @@ import re
 import shlex
 import shutil
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -217,6 +217,11 @@ def shell_quote(text: str) -> str:
         plain = is_printable_ascii and byte not in b"\\'"
         parts.append(chr(byte) if plain else f"\\x{byte:02x}")
     return "$'" + "".join(parts) + "'"
+
+
+def shell_join(texts: Iterable[str]) -> str:
+    """Quote each argument for bash and join them with spaces. Pure."""
+    return " ".join(shell_quote(text) for text in texts)
 
 
 def disambiguate_path_arg(text: str) -> str:

@@ -14,9 +14,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from hpctrain.errors import WriteError
-from hpctrain.launch import pbs_script, slurm_script
 from hpctrain.launch.container_image import MPI_FAMILY_NAMES, check_image_mpi_matches
 from hpctrain.launch.frozen_code import freeze_code, record_submission
+from hpctrain.launch.job_script.pbs import render_pbs_script
+from hpctrain.launch.job_script.slurm import render_slurm_script
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
 from hpctrain.runs.account.job_records import record_submission_time
@@ -26,13 +27,11 @@ from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.transport.topology import format_count_with_noun
 from hpctrain.units import format_duration, format_hms, format_node_hours, parse_node_hour_budget
 
-_SCRIPT_RENDERERS = {"slurm": slurm_script.render_slurm_script, "pbs": pbs_script.render_pbs_script}
+_SCRIPT_RENDERERS = {"slurm": render_slurm_script, "pbs": render_pbs_script}
 
 
 def render_job_script(job: BatchJob, site: Site) -> str:
     """Generate the text of the batch job script for the cluster's scheduler, SLURM or PBS.
-
-    Pure.
 
     Raises:
         UsageError: The job uses an option that this scheduler does not support.

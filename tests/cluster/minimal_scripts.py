@@ -20,3 +20,13 @@ def prepare(site: Site, steps: int, sleep_s: float) -> Path:
     activate.parent.mkdir(parents=True)
     activate.write_text(f'export PATH="{Path(sys.executable).parent}:$PATH"\n')
     return site.folder / "runs/my"
+
+
+def copy_template(site: Site, scheduler: str, edits: dict[str, str]) -> str:
+    """Copy jobs/slurm.sh or jobs/pbs.sh, edit it as a user does, and return the copy's name."""
+    text = (ROOT / f"jobs/{scheduler}.sh").read_text()
+    for old, new in edits.items():
+        assert old in text, old
+        text = text.replace(old, new)
+    (site.folder / "mine.sh").write_text(text)
+    return "mine.sh"

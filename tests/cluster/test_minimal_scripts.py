@@ -1,4 +1,4 @@
-"""The scripts to adapt by hand, jobs/minimal-*.sh, as they stand in the repository."""
+"""The scripts to adapt by hand, in jobs/, as they stand in the repository."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pbs_fake import Pbs
 
 from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
-from tests.cluster.minimal_scripts import PBS_SCRIPT, prepare
+from tests.cluster.minimal_scripts import PBS_SCRIPT, copy_template, prepare
 from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, last_step, reach, status
 from tests.cluster.slurm import Slurm
@@ -47,6 +47,20 @@ def test_slurm_continues_after_the_warning_signal_and_a_preemption(
     assert table["JobState"] == "COMPLETED", log
     assert f"continues after step {first_stop} " in log
     assert f"continues after step {second_stop} " in log
+    assert list(losses(run)) == list(range(1, STEPS + 1))
+
+
+@pytest.mark.timeout(400)
+def test_an_edited_slurm_template_continues_across_its_time_limit(site: Site, slurm: Slurm) -> None:
+    run = prepare(site, STEPS, 1.0)
+    edits = {"--nodes=4": "--nodes=2", "task=8": "task=1", "04:00:00": "1:00", "USR1@300": "USR1@5"}
+    edits |= {"ntasks-per-node=2": "ntasks-per-node=1"}
+    job = slurm.sbatch(copy_template(site, "slurm", edits), cwd=site.folder)
+    at_once(slurm, job)
+    table = slurm.wait(job)
+    log = (site.folder / f"slurm-{job}.log").read_text()
+    assert table["JobState"] == "COMPLETED", log
+    assert "continues after step" in log
     assert list(losses(run)) == list(range(1, STEPS + 1))
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.cluster import Cluster, missing
-from tests.cluster.minimal_scripts import PBS_SCRIPT, prepare
+from tests.cluster.minimal_scripts import PBS_SCRIPT, copy_template, prepare
 from tests.cluster.openpbs import UID, OpenPbs
 from tests.cluster.site import Site, last_step, status
 from tests.support.recorded import losses
@@ -161,3 +162,16 @@ def test_a_node_whose_gpu_fails_twice_is_left_out(pbs: OpenPbs, site: Site) -> N
     assert pbs.jobs()[job]["Exit_status"] == 0, log
     assert "restarting in this allocation without node2" in log
     assert "attempt 3 ended with 0" in log
+
+
+def test_an_edited_template_continues_across_its_time_limit(pbs: OpenPbs, site: Site) -> None:
+    run = prepare(site, 40, SLOW_S)
+    edits = {"select=4:ncpus=16:mpiprocs=2": "select=2:ncpus=1:mpiprocs=1", "04:00:00": "00:01:00"}
+    edits |= {"ranks_per_node=2": "ranks_per_node=1", "cpus_per_rank=8": "cpus_per_rank=1"}
+    edits |= {"$PWD/.venv/bin": str(Path(sys.executable).parent)}
+    pbs.call("qsub", copy_template(site, "pbs", edits), cwd=site.folder)
+    pbs.drain()
+    log = logs(site.folder, "my.o*")
+    assert status(run)["state"] == "complete", log
+    assert "continues after step" in log
+    assert list(losses(run)) == list(range(1, 41))

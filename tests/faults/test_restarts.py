@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shlex
 import subprocess
-import sys
 from dataclasses import replace
 
 import pytest
@@ -20,7 +18,14 @@ from hpctrain.runs.status import get_process_start_ticks
 from hpctrain.runs.status_text import format_status
 from tests.support.ending_job import JOB, SLURM
 from tests.support.fake_gpu import one_gpu
-from tests.support.job_fakes import HPCTRAIN, JOB_SCRIPT, LAUNCHER, FakePrograms
+from tests.support.job_fakes import (
+    HPCTRAIN,
+    JOB_SCRIPT,
+    LAUNCHER,
+    REAL_HPCTRAIN,
+    SLEEP,
+    FakePrograms,
+)
 
 RUNS_PROBES = LAUNCHER.replace("    hpctrain)", '    bash) exec "$@" ;;\n    hpctrain)')
 TRAINING = """
@@ -44,8 +49,7 @@ def fakes(tmp_path):
 
 def run_program(fakes, folder, text):
     """Run a script with the real hpctrain on one rank; return the exit code, attempts and log."""
-    real = f'exec {shlex.quote(sys.executable)} -m hpctrain "$@"\n'
-    fakes.add("hpctrain", HPCTRAIN[: HPCTRAIN.index("n=$((")] + real)
+    fakes.add("hpctrain", REAL_HPCTRAIN)
     (folder / "train.py").write_text(text)
     script = render_job_script(replace(JOB, user_argv=("train.py",)), SLURM)
     process = fakes.start(script, folder, HOME=folder, SLURM_JOB_NODELIST="n1")
@@ -139,7 +143,7 @@ def test_only_the_old_attempts_processes_are_killed(max_probes, fakes, tmp_path)
     fakes.add("hpctrain", HPCTRAIN.replace("kill)", leave_child))
     fakes.add("srun", RUNS_PROBES)
     fakes.plan("kill", 0)
-    script = render_job_script(JOB, SLURM).replace("max_probes=32", f"max_probes={max_probes}")
+    script = render_job_script(JOB, SLURM.model_copy(update={"setup": [f"{max_probes=}"]}))
     other_job = {"HPCTRAIN_REPORTS": f"{tmp_path}/runs/run.job/job-001.7.attempt-10"}
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, env=other_job) as other:
         assert fakes.run(script, tmp_path)[0] == 0
@@ -187,7 +191,8 @@ def test_a_job_requeues_within_its_limits_when_the_restart_decision_fails(
 ):
     fakes.add("job-script", f"#!/bin/bash\nexit {broken}")
     fakes.plan(*plan)
-    script = render_job_script(replace(JOB, max_attempts=4), SLURM).replace("20 60 0", "0")
+    fakes.add("sleep", "#!/bin/sh\n")
+    script = render_job_script(replace(JOB, max_attempts=4), SLURM)
     for restart in range(len(plan)):
         _, log = fakes.run(script, tmp_path, SLURM_RESTART_COUNT=restart)
         assert f"job-script decide has failed with {broken}" in log
@@ -195,11 +200,11 @@ def test_a_job_requeues_within_its_limits_when_the_restart_decision_fails(
 
 
 def test_the_job_keeps_its_allocation_while_its_file_system_is_gone(fakes, tmp_path):
-    outage = '[[ $1 = begin || $(cat "$FAKE/slept" | wc -l) -ge 60 ]] || exit 126'
+    outage = '[[ $1 = begin || $(grep -csx 1 "$FAKE/slept") -ge 60 ]] || exit 126'
     fakes.add("job-script", JOB_SCRIPT.replace("\n", f"\n{outage}\n", 1))
     fakes.plan(71, 0)
-    script = render_job_script(JOB, SLURM).replace("sleep 1;", 'echo >>"$FAKE/slept";')
-    code, log = fakes.run(script, tmp_path)
+    fakes.add("sleep", SLEEP)
+    code, log = fakes.run(render_job_script(JOB, SLURM), tmp_path)
     assert (code, fakes.n_launches, fakes.recorded_argv("scontrol")) == (0, 2, []), log
 
 

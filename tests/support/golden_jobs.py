@@ -1,8 +1,8 @@
-"""Generates the golden job scripts: the output of `hpctrain submit --dry-run` for each command.
+"""Generates the golden job scripts: the user's part of `hpctrain submit --dry-run`.
 
     python tests/support/golden_jobs.py        # from the repository's root: regenerate them
 
-A test renders them again and compares every byte. One for each scheduler is published in jobs/.
+A test renders them again and compares every byte.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 from unittest import mock
 
 ROOT = Path(__file__).resolve().parents[2]
-SHOWN = ("slurm.sh", "pbs.sh")
+FOLDER = ROOT / "tests/golden/jobs"
 
 COMMANDS = {
     "slurm.sh": "configs/fashion-cnn.toml --scheduler slurm --nodes 4 --ranks-per-node 2 "
@@ -41,11 +41,6 @@ COMMANDS = {
     "--cpus-per-rank 8 --time 12h --queue prod --after-stop exit",
 }
 """File -> arguments of `hpctrain submit`."""
-
-
-def folder(name: str) -> Path:
-    """Return the folder that holds the golden script of this name."""
-    return ROOT / ("jobs" if name in SHOWN else "tests/golden/jobs")
 
 
 def rendered(arguments: str) -> str:
@@ -75,5 +70,7 @@ def rendered(arguments: str) -> str:
 
 
 if __name__ == "__main__":
+    from hpctrain.launch.job_script.restart_logic import cut_user_part
+
     for name, arguments in COMMANDS.items():
-        (folder(name) / name).write_text(rendered(arguments))
+        (FOLDER / name).write_text(cut_user_part(rendered(arguments)))

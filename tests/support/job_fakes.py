@@ -26,6 +26,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from hpctrain.launch.job_script.restart_logic import read_functions
 from tests.support.isolation import system_path
 from tests.warm_start import warm_environment_without_torch
 
@@ -74,6 +75,14 @@ job=${SLURM_JOB_ID:-${PBS_JOBID-}}
 printf '{"exit_code": 75, "job_id": "%s"}\n' "$job" >"$out/status.json"
 exit 75
 """
+
+REAL_HPCTRAIN = f"""#!/bin/bash
+[ "$1" != job-script ] || exec job-script "${{@:2}}"
+exec {shlex.quote(sys.executable)} -m hpctrain "$@"
+"""
+
+SLEEP = '#!/bin/bash\necho "$1" >>"$FAKE/slept"\nexec /bin/sleep 0.02\n'
+"""Records its duration, and returns at once."""
 
 LAUNCHER = r"""#!/bin/bash
 words=("$@")
@@ -189,6 +198,10 @@ class FakePrograms:
             stderr=subprocess.STDOUT,
             text=True,
         )
+
+    def call(self, scheduler: str, lines: str, cwd: Path, **extra: object) -> tuple[int, str]:
+        """Run lines of bash that may call the functions of a scheduler's restart logic."""
+        return self.run(f"{read_functions(scheduler)}\n{lines}", cwd, **extra)
 
     def run(self, script: str, cwd: Path, **extra: object) -> tuple[int, str]:
         """Run a job script to its end; return its exit code and output."""

@@ -1,5 +1,6 @@
 """Implements `hpctrain job-script`, the command through which a job script asks what to do.
 
+    logic SCHEDULER          prints the restart logic, for a script that is written by hand
     begin NAME=VALUE ...     before a job's first attempt: its number, its nodes and its code
     decide NAME=VALUE ...    after each attempt
     probe gpus=N             on each node, after a failure
@@ -27,6 +28,7 @@ from typing import Any
 
 from hpctrain import errors
 from hpctrain.launch.frozen_code import select_code
+from hpctrain.launch.job_script.restart_logic import read_restart_logic
 from hpctrain.launch.own_checkpoints.options import JOB_STOP, TOTAL_ATTEMPTS_FACTOR
 from hpctrain.launch.own_checkpoints.progress import OwnProgress, measure_own_progress
 from hpctrain.launch.restart.decision import (
@@ -68,9 +70,12 @@ _Variables = Mapping[str, Any]
 
 def answer_job_script(arguments: Sequence[str]) -> int:
     """Run one of the commands in this module's docstring, and return its exit code."""
+    if list(arguments) in (["logic", "slurm"], ["logic", "pbs"]):
+        print(read_restart_logic(arguments[1]), end="")
+        return errors.EXIT_COMPLETE
     commands = {"begin": _begin_job, "decide": _decide_after_attempt, "probe": _probe_node}
     if len(arguments) < 2 or arguments[0] not in commands:
-        errors.warn_user("job-script is only for the scripts that `hpctrain submit` writes")
+        errors.warn_user("job-script is only for job scripts. Give `logic slurm` or `logic pbs`")
         return errors.EXIT_USAGE
     variables = dict(argument.split("=", 1) for argument in arguments[1:])
     try:

@@ -1,4 +1,4 @@
-"""Submits and queries jobs on PBS Pro and OpenPBS. launch/pbs_script.py writes the job scripts."""
+"""Submits and queries jobs on PBS Pro and OpenPBS. launch/job_script/ writes the job scripts."""
 
 from __future__ import annotations
 

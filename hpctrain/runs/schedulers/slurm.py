@@ -1,4 +1,4 @@
-"""Submits and queries SLURM jobs. launch/slurm_script.py writes the job scripts."""
+"""Submits and queries SLURM jobs. launch/job_script/ writes the job scripts."""
 
 from __future__ import annotations
 

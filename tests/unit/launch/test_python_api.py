@@ -70,7 +70,7 @@ def test_dict_config_is_stored_with_the_script_and_the_handle_tracks_the_run(fak
     assert (job.id, job.folder) == ("41", Path("runs/mine"))
     text = job.script.read_text()
     assert "#SBATCH --nodes=2\n" in text
-    assert "train+=(runs/mine.job/config-001.toml)\ntrain+=(--set=lr.base=0.2)\n" in text
+    assert " train runs/mine.job/config-001.toml --set=lr.base=0.2 " in text
     line = "hpctrain submit runs/mine.job/config-001.toml --scheduler=slurm --nodes=2 --time=4h"
     assert line in text, "who finds the script can type it"
     assert 'kind = "cnn"' in Path("runs/mine.job/config-001.toml").read_text()
@@ -183,7 +183,7 @@ def test_scheduler_commands_are_called_only_from_scheduler_modules():
     commands = r'"(squeue|sinfo|sacctmgr|scancel|scontrol|sbatch|qstat|qselect|qsub|qdel)"'
     files = package.rglob("*.py")
     result = {file.relative_to(package) for file in files if re.search(commands, file.read_text())}
-    scripts = {Path("launch/slurm_script.py"), Path("launch/pbs_script.py")}
+    scripts = {Path(f"launch/job_script/{name}.py") for name in SCHEDULERS}
     assert result - scripts == {Path(f"runs/schedulers/{name}.py") for name in SCHEDULERS}
 
 

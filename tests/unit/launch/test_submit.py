@@ -161,7 +161,7 @@ def test_a_job_trains_the_configuration_as_it_was_at_submission(submit, fakes):
         assert submit("my.toml", *SLURM)[0] == 0
     for number, lr in ((1, 0.1), (2, 0.003)):
         stored = f"runs/my.job/config-00{number}.toml"
-        assert f"\ntrain+=({stored})\n" in Path(f"runs/my.job/job-00{number}.sh").read_text()
+        assert f" train {stored} " in Path(f"runs/my.job/job-00{number}.sh").read_text()
         run = load_config(stored).run
         assert (run.name, run.train.steps, run.lr.base) == ("my", 3, lr)
 
@@ -181,7 +181,7 @@ def test_a_run_that_is_continued_keeps_its_configuration(submit):
     assert submit(*SLURM, "--out", "runs/big", "--set", "model.widths=[4]")[0] == 0
     script = Path("runs/big.job/job-001.sh").read_text()
     assert "# Trains runs/big on 1 x 1 ranks" in script
-    assert " train)\ntrain+=(--set='model.widths=[4]')\n" in script
+    assert " train --set='model.widths=[4]' " in script
 
 
 def test_the_run_folder_names_the_job(submit):
@@ -443,7 +443,7 @@ def test_gpu_profiles_load_the_rccl_network_plugin():
 
 def test_the_juelich_profile_uses_pspmix_and_gres(submit):
     _, out, _ = submit(CONFIG, "--site", "juelich", "--gpus-per-node", "4", "--dry-run")
-    assert "launch=(srun --mpi=pspmix " in out
+    assert "launcher=(srun --mpi=pspmix)" in out
     assert "#SBATCH --gres=gpu:4\n" in out
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.errors import UsageError
+from hpctrain.launch.job_script.restart_logic import cut_user_part
 from hpctrain.launch.job_spec import (
     HpctrainExecutable,
     parse_gpu_type_and_count,
@@ -21,7 +22,7 @@ from hpctrain.launch.job_spec import (
 )
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
-from tests.support.golden_jobs import COMMANDS, ROOT, SHOWN, folder, rendered
+from tests.support.golden_jobs import COMMANDS, FOLDER, rendered
 from tests.support.job_fakes import COMMAND, LAUNCHER, FakePrograms
 from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
@@ -40,23 +41,11 @@ def fakes(tmp_path: Path) -> FakePrograms:
 @pytest.mark.parametrize("name", COMMANDS)
 def test_the_example_scripts_match_the_output_of_submit(name):
     hint = "if the change is meant: python tests/support/golden_jobs.py"
-    assert (folder(name) / name).read_text() == rendered(COMMANDS[name]), hint
+    assert (FOLDER / name).read_text() == cut_user_part(rendered(COMMANDS[name])), hint
 
 
 def test_every_stored_job_script_is_a_known_example():
-    by_hand = {"minimal-slurm.sh", "minimal-pbs.sh"}
-    assert {path.name for path in (ROOT / "jobs").glob("*.sh")} == {*SHOWN, *by_hand}
-    assert {path.name for path in (ROOT / "tests/golden/jobs").iterdir()} == {*COMMANDS} - {*SHOWN}
-
-
-@pytest.mark.parametrize("name", COMMANDS)
-def test_the_example_scripts_are_valid_bash(name):
-    checks = [["bash", "-n"]] + ([["shellcheck"]] if shutil.which("shellcheck") else [])
-    for check in checks:
-        done = subprocess.run(
-            [*check, folder(name) / name], capture_output=True, text=True, check=False
-        )
-        assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
+    assert {path.name for path in FOLDER.iterdir()} == {*COMMANDS}
 
 
 def test_a_complete_run_ends_the_chain(fakes, tmp_path):
@@ -454,7 +443,7 @@ def test_each_task_of_an_array_has_its_seed_folder_and_id(fakes, tmp_path):
 def test_one_seed_needs_no_array(fakes, tmp_path):
     fakes.plan(0)
     script = render_job_script(replace(JOB, seeds=(3,)), SLURM)
-    assert "--array" not in script
+    assert "#SBATCH --array" not in script
     fakes.run(script, tmp_path)
     assert fakes.arguments()[2:4] == ["--set=seed=3", "--out=runs/run-seed-3"]
 
@@ -474,7 +463,6 @@ def test_mpirun_places_ranks_and_forwards_the_environment(fakes, tmp_path):
     setup = ['export UCX_TLS="rc,$((1 + 1))"']
     site = Site(scheduler="slurm", setup=setup, environment={"FABRIC": "a b"}, agent="ssh")
     script = render_job_script(JOB, site)
-    assert '"$(command -v mpirun)"' in script, "else Open MPI's ssh does not find its daemon"
     fakes.run(script, tmp_path, HPCTRAIN_DATA="/data")
     argv = fakes.recorded_argv("launcher")
     assert argv[:6] == ["-n", "4", "--map-by", "ppr:2:node", "--bind-to", "none"]
@@ -600,12 +588,14 @@ def test_the_launcher_starts_hpctrain_inside_the_container(fakes, tmp_path):
         "apptainer", "exec", "--sharens", *gpu, "--bind", "/data:/data:ro", "--bind", "/scratch",
         "--no-home", "my image.sif",
     ]  # fmt: skip
-    assert "/dev/nvidiactl" in script
-    assert "/dev/nvidiactl" not in render_job_script(replace(job, gpus_per_node=0), site)
+    assert "\ngpus_used=2 " in script
+    assert "\ngpus_used=" not in render_job_script(replace(job, gpus_per_node=0), site)
     assert "#SBATCH --gpus-per-node=2\n" in script
     older = SLURM.model_copy(update={"gpu_request": "gres", "sharens": False})
     assert "#SBATCH --gres=gpu:2\n" in render_job_script(job, older)
-    assert "--sharens" not in render_job_script(job, older)
+    fakes.plan(0)
+    fakes.run(render_job_script(job, older), tmp_path)
+    assert "--sharens" not in fakes.recorded_argv("launcher")
     # Before 1.3 Apptainer does not know the flag; set up with setuid and hidepid it refuses it.
     (fakes.folder / "apptainer-code").write_text("255")
     fakes.plan(0)

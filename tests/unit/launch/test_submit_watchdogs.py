@@ -12,7 +12,7 @@ from hpctrain.errors import UsageError
 from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.submit import render_job_script
 from hpctrain.launch.submit_options import make_submit_request
-from tests.support.job_fakes import LAUNCHER, FakePrograms
+from tests.support.job_fakes import LAUNCHER, SLEEP, FakePrograms
 from tests.support.scripted_job import CHAIN, JOB, SLURM, until
 
 pytestmark = pytest.mark.slow
@@ -22,7 +22,6 @@ ANSWERS = """#!/bin/bash
 echo "$*" >>"$FAKE/questions"
 [ "$1" = begin ] && echo action=start || echo action=exit
 """
-SLEEP = '#!/bin/bash\necho "$1" >>"$FAKE/slept"\nexec /bin/sleep 0.02\n'
 WRITE_STATUS = """echo '{"exit_code": null, "job_id": "7"}' >runs/run/status.json"""
 REPORT_EXIT = """mkdir "$HPCTRAIN_REPORTS"; echo '{"kind": "exit"}' >"$HPCTRAIN_REPORTS/1.json" """
 AWAIT_POLLS = 'until [[ $(grep -cs 3 "$FAKE/slept") -gt 12 ]]; do /bin/sleep 0.02; done'
@@ -72,7 +71,7 @@ def test_the_output_watchdog_runs_only_with_the_stall_option(tmp_path):
     for stall, seconds, is_watched in ((None, 1800, False), ("off", 0, False), ("30m", 1800, True)):
         script = render(tmp_path, stall=stall)
         assert f"export HPCTRAIN_STALL={seconds} " in script
-        assert ("end_silent_program" in script) == is_watched
+        assert ("\nwatch_output=yes" in script) == is_watched
     with pytest.raises(UsageError, match='--stall never: .*30m.*"off"'):
         render(tmp_path, stall="never")
 
@@ -91,7 +90,7 @@ def test_a_script_that_calls_track_gets_no_output_watchdog(
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text(source)
     (tmp_path / "loop.py").write_text("import train\nfrom hpctrain import track\ntrack(model)")
-    assert ("end_silent_program" in render(tmp_path, stall="15s")) == is_watched
+    assert ("\nwatch_output=yes" in render(tmp_path, stall="15s")) == is_watched
 
 
 def test_a_site_profile_can_turn_requeueing_off(tmp_path):

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from hpctrain.cli.main import app
 from hpctrain.errors import EXIT_STOPPED, UsageError
+from hpctrain.launch.job_script.slurm import render_slurm_script
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
-from hpctrain.launch.slurm_script import render_slurm_script
 from hpctrain.launch.sweep import run_sweep
 from hpctrain.launch.sweep_grid import expand_search_grid
 from tests.support.job_fakes import FakePrograms

@@ -1,0 +1,90 @@
+# shellcheck shell=bash
+# Runs the ranks, and the job's own calls of hpctrain, in an Apptainer or Singularity container.
+#
+# Preemption sends SIGTERM to every process of a job, and two of Apptainer's own processes do not
+# survive it (measured with 1.4.5). With --sharens the ranks die at once. For an ordinary user a FUSE
+# process serves the image file, and after its death the ranks end with a bus error. Apptainer resets
+# the signal mask, so the signal cannot be blocked for them. A preemptible job therefore runs
+# without --sharens, from a copy of the image that is unpacked on each node.
+
+# Puts the array `container`, which is `apptainer exec OPTION... IMAGE`, before `train`.
+prepare_container() {
+    uses_container=yes
+    local last=$((${#container[@]} - 1))
+    local apptainer=("${container[@]:0:2}")
+    local options=("${container[@]:2:last-2}")
+    local image=${container[last]}
+    if ((gpus_used > 0)); then
+        [ ! -e /dev/nvidiactl ] || options=(--nv "${options[@]}")
+        [ ! -e /dev/kfd ] || options=(--rocm "${options[@]}")
+    fi
+    say "container options: ${options[*]:-none}"
+    hpctrain=("${apptainer[@]}" "${options[@]}" "$image" "${hpctrain[@]}")
+
+    if [ -z "${may_be_preempted-}" ] && is_preemptible; then
+        may_be_preempted=yes
+    fi
+    if [ "${may_be_preempted-}" != yes ]; then
+        # The ranks of a node share one user namespace, if this Apptainer supports it.
+        local test_run=("${apptainer[@]}" --sharens "${options[@]}" "$image" true)
+        if [ "${sharens-}" != no ] && "${test_run[@]}" &>/dev/null; then
+            apptainer+=(--sharens)
+        fi
+    elif [ -f "$image" ]; then
+        local folder
+        folder=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
+        say "it may be preempted, so each node unpacks $image in $folder"
+        pack_function run_unpacked
+        apptainer=("${packed[@]}" "$folder" "$image" "${apptainer[@]}")
+        image=$folder/image
+    fi
+    train=("${apptainer[@]}" "${options[@]}" "$image" "${train[@]}")
+}
+
+# On a node: unpacks the image $2 in the folder $1, and runs the other arguments as a rank.
+# The node's first rank unpacks the image, and its last rank removes the folder.
+run_unpacked() {
+    trap : TERM
+    local folder=$1 image=$2
+    shift 2
+    (umask 077 && mkdir -p "$folder") || exit "$EXIT_CANNOT_WRITE"
+    [[ -O $folder && ! -L $folder ]] || exit "$EXIT_CANNOT_WRITE"
+    # Each rank holds a shared lock on this file while it runs.
+    exec 9>"$folder/users" && flock --shared 9
+    {
+        flock 8
+        # Remove the copies that killed jobs have left behind: nobody holds their locks.
+        find "${folder%/*}" -maxdepth 1 -name "hpctrain-image.*" -type d -uid "$UID" -mmin +10 \
+            -exec flock --nonblock {}/users rm -rf {} ";"
+        local build=("$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image")
+        if [ ! -e "$folder/image" ] && ! env {APPTAINER,SINGULARITY}_TMPDIR="$folder" "${build[@]}"
+        then
+            echo "$HOSTNAME: cannot unpack $image in $folder: no checkpoint on preemption" >&2
+            rm -rf "$folder/image" && ln -s "$(realpath "$image")" "$folder/image"
+        fi
+    } 8>"$folder/lock"
+
+    # Ranks in separate user namespaces cannot use single-copy transfers (CMA).
+    export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
+    export OMPI_MCA_btl_vader_single_copy_mechanism=none MPIR_CVAR_CH4_CMA_ENABLE=0
+
+    # Subtract the time of the unpacking from hpctrain's --walltime, which precedes any `--`.
+    local word rank_command=() elapsed_s=$SECONDS
+    for word; do
+        [ "$word" != -- ] || elapsed_s=''
+        if [[ -n $elapsed_s && $word = --walltime=* ]]; then
+            word=--walltime=$((${word#*=} - elapsed_s))
+        fi
+        rank_command+=("$word")
+    done
+    "${rank_command[@]}" 9>&-
+    local rank_code=$?
+
+    trap "" TERM
+    flock --unlock 9
+    if flock --wait 10 9; then  # no other rank of this node is running
+        flock --unlock 9
+        rm -rf "$folder" 2>/dev/null
+    fi
+    exit "$rank_code"
+}
