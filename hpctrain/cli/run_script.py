@@ -94,6 +94,8 @@ def run(
     os.environ["HPCTRAIN_REPORT_START"] = "1"
     add_startup_hook()
     use_private_compile_caches()
+    if os.environ.get("HPCTRAIN_NETWORK"):  # the script may start MPI or Gloo by itself
+        _export_selected_network()
     if own and out:
         from hpctrain.launch.own_checkpoints.coordinator import SupervisedAttempt
         from hpctrain.runs.run_folder import RunFolder
@@ -110,6 +112,15 @@ def run(
         os.execvp(argv[0], argv)
     except OSError as error:
         raise UsageError(f"{argv[0]}: cannot be started: {error.strerror}") from None
+
+
+def _export_selected_network() -> None:
+    from hpctrain.host.launcher_env import is_single_node
+    from hpctrain.transport.network_choice import export_selected_network
+    from hpctrain.transport.openmpi_tuning import find_likely_mca_param_files
+
+    if not is_single_node():
+        export_selected_network(find_likely_mca_param_files())
 
 
 def _meet_ranks(folder: Path) -> dict[str, str]:
@@ -131,6 +142,10 @@ def _export_torchrun_env(env: dict[str, str]) -> None:
     if env["RANK"] == "0" and (overwritten := [name for name in env if name in os.environ]):
         print_to_stderr(f"--ddp overwrites {', '.join(overwritten)}")
     os.environ.update(env)
+    if env["GROUP_WORLD_SIZE"] != "1":
+        from hpctrain.transport.network_choice import export_gloo_interface
+
+        export_gloo_interface(env["MASTER_ADDR"])
     if os.environ.get("CUDA_VISIBLE_DEVICES") == "" or not any(map(glob, _ACCELERATOR_FILES)):
         # Without this variable, Accelerate creates no process group on CPUs.
         os.environ.setdefault("ACCELERATE_USE_CPU", "true")

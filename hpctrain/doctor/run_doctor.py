@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from hpctrain.doctor import clock_skew, gpu_speed, network_bandwidth, storage_checks
+from hpctrain.doctor import clock_skew, gpu_speed, link_checks, network_bandwidth, storage_checks
 from hpctrain.doctor.check_registry import run_system_info_checks
 from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.collect_system_info import (
@@ -119,6 +119,8 @@ def diagnose_all_ranks(
     storage = storage_checks.measure_storage_writes(out, comm)
     on_stage("comparing clocks")
     offsets = clock_skew.measure_clock_offsets(comm)
+    on_stage("testing the links between nodes")
+    links = link_checks.check_links(comm, mpi_info.get("interfaces", "").split(","))
     on_stage("timing all-reduces")
     samples = network_bandwidth.measure_allreduce_bandwidth(comm)
     speeds = []
@@ -132,6 +134,7 @@ def diagnose_all_ranks(
         *run_system_info_checks(ranks, comm.topology),
         *clock_skew.check_clock_skew(offsets),
         *storage_checks.check_output_filesystem(storage),
+        *links,
         *network_bandwidth.check_allreduce_bandwidth(samples, ranks),
         *network_bandwidth.report_mpi_transport(samples, ranks),
         *gpu_speed.check_gpu_speed(speeds, ranks),

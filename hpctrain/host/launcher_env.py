@@ -43,6 +43,7 @@ _LAUNCHERS = (
     _LauncherVars("pmix", "a PMIx launcher", rank="PMIX_RANK", size="", local_rank=""),
 )
 _LOCAL_RANK_ENVS = ("MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID", "FLUX_TASK_LOCAL_ID")
+_LOCAL_SIZE_ENVS = ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
 _JOB_ID_ENVS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "COBALT_JOBID", "JOB_ID")
 _LAUNCH_ID_ENVS = ("PMIX_NAMESPACE", "PALS_APID", "FLUX_JOB_ID")
 """Variables in which launchers identify one launch, with the same value on all ranks."""
@@ -103,6 +104,16 @@ def detect_launcher_from_env(environ: Mapping[str, str] | None = None) -> Launch
             launch_id = f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
         return LauncherInfo(row.family, rank, size, local_rank, in_job, title, launch_id)
     return LauncherInfo("none", rank=0, size=1, local_rank=0, in_batch_job=in_job)
+
+
+def is_single_node() -> bool:
+    """Return True if the launcher's variables show that all ranks run on this node."""
+    launch = detect_launcher_from_env()
+    if launch.size == 1:
+        return True
+    if launch.title == "srun":
+        return os.environ.get("SLURM_STEP_NUM_NODES") == "1"
+    return any(os.environ.get(name) == str(launch.size) for name in _LOCAL_SIZE_ENVS)
 
 
 def detect_torch_launcher(

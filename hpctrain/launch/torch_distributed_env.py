@@ -35,7 +35,13 @@ from hpctrain.runs.status import get_job_id
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.failure_detection.failure_reports import REPORTS_ENV
 from hpctrain.transport.rendezvous_address import LOCALHOST, own_hostname_and_ips
-from hpctrain.transport.tcp_handshake import accept_peer, make_token, send_greeting
+from hpctrain.transport.tcp_handshake import (
+    accept_peer,
+    get_own_address,
+    listen,
+    make_token,
+    send_greeting,
+)
 
 log = logging.getLogger(__name__)
 
@@ -162,7 +168,7 @@ def _accept_peers(file: Path, local: RankInfo, size: int, connections: ExitStack
     token = make_token()
     start_s = time.monotonic()
     warned = False
-    with socket.create_server(("", 0), backlog=size) as server:
+    with listen(backlog=size) as server:
         server.settimeout(1.0)
         hosts = own_hostname_and_ips(local.host)
         address = {"host": local.host, "hosts": hosts, "port": server.getsockname()[1]}
@@ -214,7 +220,7 @@ def _send_env_to_peers(local: RankInfo, peers: _Peers) -> dict[str, str]:
     common = {"MASTER_PORT": str(port), RUN_ID: run_id, **_TORCHRUN_DEFAULTS}
     common["TORCHELASTIC_RESTART_COUNT"] = str(_count_restarts())
     # Each node's MASTER_ADDR is the address at which it has reached rank 0.
-    master_addrs = {rank.host: peer.getsockname()[0] for rank, peer in peers.values()}
+    master_addrs = {rank.host: get_own_address(peer) for rank, peer in peers.values()}
     # Rank 0's own node uses the address that another node has reached, if there is one.
     remote = (address for host, address in master_addrs.items() if host != local.host)
     master_addrs[local.host] = next(remote, LOCALHOST)

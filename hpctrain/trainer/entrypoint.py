@@ -111,7 +111,9 @@ def train(
     options = parse_start_options(
         out=None if out is None else Path(out), resume=resume, walltime=walltime
     )
-    return run_training(_start_mpi(), loaded, options)
+    return run_training(
+        _start_mpi(has_time_limit=bool(loaded.run.watchdog.abort_s)), loaded, options
+    )
 
 
 def parse_start_options(
@@ -137,13 +139,18 @@ def parse_start_options(
 
 def train_and_get_exit_code(loaded: LoadedConfig, options: TrainCommandOptions) -> int:
     """Start MPI, train, and return the exit code of the process. Collective."""
-    outcome = call_on_all_ranks(lambda world: run_training(world, loaded, options))
+    outcome = call_on_all_ranks(
+        lambda world: run_training(world, loaded, options),
+        has_time_limit=bool(loaded.run.watchdog.abort_s),
+    )
     return EXIT_COMPLETE if outcome.complete or options.dry_run else EXIT_STOPPED
 
 
-def call_on_all_ranks(body: Callable[[ProcessGroupInfo], Result]) -> Result:
+def call_on_all_ranks(
+    body: Callable[[ProcessGroupInfo], Result], *, has_time_limit: bool = True
+) -> Result:
     """Start MPI and call `body`; an exception on any rank aborts all ranks. Collective."""
-    world = _start_mpi()
+    world = _start_mpi(has_time_limit=has_time_limit)
     from hpctrain.transport import mpi
 
     with mpi.get_abort_guard().abort_on_error():
@@ -226,11 +233,11 @@ def _dry_run_one_batch(trainer: Trainer) -> list[str]:
     ]
 
 
-def _start_mpi() -> ProcessGroupInfo:
+def _start_mpi(*, has_time_limit: bool) -> ProcessGroupInfo:
     # Imported late: other libraries assume that an MPI that is loaded has been initialized.
     from hpctrain.transport import mpi
 
-    comm = mpi.start()
+    comm = mpi.start(has_time_limit=has_time_limit)
     guard = mpi.get_abort_guard()
     mpi.free_previous_communicators()
     return ProcessGroupInfo(

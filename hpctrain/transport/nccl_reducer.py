@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch.distributed import TCPStore  # type: ignore[attr-defined] # public, not in __all__
 
 from hpctrain.errors import BackendError, RendezvousTimeoutError
+from hpctrain.host.launcher_env import is_single_node
 from hpctrain.state import shard_bounds
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
@@ -29,7 +30,8 @@ from hpctrain.transport.half_allreduce import (
     WireDtype,
     cast_to_cached_buffer,
 )
-from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address
+from hpctrain.transport.network_choice import HOST_ENV, export_gloo_interface
+from hpctrain.transport.rendezvous_address import find_rank0_address
 from hpctrain.transport.script_process_groups import ScriptProcessGroups
 
 _RankGroups = Sequence[Sequence[int]]
@@ -474,6 +476,8 @@ def create_tcp_store(comm: Communicator, timeout_s: float) -> TCPStore:
             f"{HOST_ENV}=ib0, or an address of the first node; or set "
             'exchange.dense_backend = "mpi"'
         )
+    if comm.topology.n_nodes > 1 and not is_single_node():  # the nodes may be simulated
+        export_gloo_interface(host)
     if comm.rank == 0:
         # Port 0: the system picks a free one; nobody has joined yet, so do not wait for them.
         store = TCPStore(host, 0, size, is_master=True, timeout=timeout, wait_for_workers=False)

@@ -14,11 +14,12 @@ program (a container on an older host), `han` hangs in the first inter-node coll
 disabled there.
 
 Bridges created by container engines and virtual machines have the same address on every node. Open
-MPI takes them for routes between nodes and hangs, so they are excluded.
+MPI takes them for routes between nodes and hangs, so they are excluded, like other dead ends.
 
 Over TCP, Open MPI uses a rendezvous handshake for messages above 64 KiB, and the reply queues
 behind that node's other traffic: milliseconds per ring step on a loaded link. Ring steps of up to
-`EAGER_BYTES` are therefore sent eagerly. Other fabrics have their own limits.
+`EAGER_BYTES` are therefore sent eagerly. Other fabrics have their own limits. Open MPI weights only
+the other messages by the speed of the interfaces, so a node with several keeps its limit.
 
 Open MPI keeps intra-node messages and shared windows in /dev/shm files with predictable names, and
 reuses a file that already exists. They are moved to a directory that only this user can open. Its
@@ -31,6 +32,8 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
+import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -59,8 +62,6 @@ _DEFAULT_EXCLUDES = "127.0.0.1/8,sppp"
 """Open MPI's default of `btl_tcp_if_exclude`."""
 _NOBODY_UID = 65534
 """The owner that a container shows for files that belong to the host system."""
-_VIRTUAL_PORTS = ("veth", "vnet", "tap")
-"""Name prefixes of the host-side network interfaces of containers and virtual machines."""
 
 
 @dataclass(frozen=True)
@@ -144,6 +145,7 @@ def choose_mca_params(
     memory: Path | None = None,
     *,
     has_fabric: bool = False,
+    mixes_networks: bool = False,
 ) -> OpenMpiTuning:
     """Select the Open MPI parameters for this library version, keeping the site's settings.
 
@@ -151,9 +153,10 @@ def choose_mca_params(
         library: The string from MPI_Get_library_version.
         environ: The environment in which MPI will be initialized.
         conf_files: Open MPI's parameter files, from `find_mca_param_files`.
-        bridges: Network interfaces that lead to no other node, from `find_virtual_bridges`.
+        bridges: Network interfaces that lead to no other node.
         memory: Directory for shared-memory files, from `private_shm_dir`.
         has_fabric: The result of `has_fast_fabric`.
+        mixes_networks: True if Open MPI will use several interfaces that may differ in speed.
 
     Raises:
         UsageError: HPCTRAIN_RING has an unknown value.
@@ -173,6 +176,9 @@ def choose_mca_params(
 
     # These apply with or without the ring.
     common = _eager_limit_params(environ, conf_files)
+    if mixes_networks:
+        # The size of the receive buffers stays, since other nodes may have only one interface.
+        common.pop("OMPI_MCA_btl_tcp_eager_limit", None)
     common |= _exclude_bridges_params(bridges, environ, conf_files)
     if memory:
         common |= _shm_dir_params(memory, major, environ, conf_files)
@@ -313,14 +319,20 @@ def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) 
     return [path for path in distinct_paths if path.is_file()]
 
 
-def find_virtual_bridges(interfaces: Path = Path("/sys/class/net")) -> list[str]:
-    """Return the network bridges that connect only containers and virtual machines."""
-    names = []
-    for bridge in sorted(interfaces.glob("*/bridge")):
-        ports = [port.name for port in bridge.with_name("brif").glob("*")]
-        if all(port.startswith(_VIRTUAL_PORTS) for port in ports):
-            names.append(bridge.parent.name)
-    return names
+def find_likely_mca_param_files() -> list[Path]:
+    """Return the parameter files of every Open MPI that a program of this process might load."""
+    folders = [*os.environ.get("LD_LIBRARY_PATH", "").split(":"), f"{sys.prefix}/lib", "/usr/lib"]
+    paths = [Path(folder, "libmpi.so") for folder in folders if folder]
+    if mpirun := shutil.which("mpirun"):
+        paths.append(Path(mpirun).resolve())
+    return [file for path in paths for file in find_mca_param_files(os.environ, path)]
+
+
+def read_mca_param(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> str:
+    """Return the value that the environment or else a file gives an MCA parameter, or ""."""
+    lines = filter(None, (_find_mca_param_line(parameter, path) for path in conf_files))
+    in_file = next(lines, "").partition("=")[2].strip(' "')
+    return environ.get(f"OMPI_MCA_{parameter}") or in_file
 
 
 def find_loaded_library(name: str = "libmpi") -> Path | None:

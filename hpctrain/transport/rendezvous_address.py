@@ -7,24 +7,21 @@ accepts a connection.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
-import struct
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING
 
-from hpctrain.transport.openmpi_tuning import find_virtual_bridges
+from hpctrain.host.interfaces import list_interfaces
+from hpctrain.host.launcher_env import is_single_node
+from hpctrain.transport.network_choice import HOST_ENV, select_interfaces
+from hpctrain.transport.tcp_handshake import listen
 
 if TYPE_CHECKING:  # the import loads NumPy, which `hpctrain run` does not need
     from hpctrain.transport.communicator import Communicator
 
-HOST_ENV = "HPCTRAIN_HOST"
-"""Environment variable that gives rank 0's address or interface; a site profile can set it."""
 LOCALHOST = "127.0.0.1"
 _CONNECT_TIMEOUT_S = 2.0
-_SIOCGIFADDR = 0x8915
-"""The Linux ioctl request that returns the address of a network interface."""
 
 
 def find_rank0_address(comm: Communicator) -> tuple[str, str]:
@@ -37,7 +34,7 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
     topology = comm.topology
     if topology.n_nodes == 1:
         return LOCALHOST, ""
-    server = socket.create_server(("", 0), backlog=topology.n_nodes) if comm.rank == 0 else None
+    server = listen(backlog=topology.n_nodes) if comm.rank == 0 else None
     with closing(server) if server else nullcontext():
         endpoint = (own_hostname_and_ips(), server.getsockname()[1]) if server else None
         addresses, port = comm.broadcast_json(endpoint)
@@ -54,28 +51,20 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
 
 
 def own_hostname_and_ips(name: str | None = None) -> list[str]:
-    """Return this node's host name and IPv4 addresses, or only the one in HPCTRAIN_HOST. Local.
+    """Return this node's host name and addresses, or only the one in HPCTRAIN_HOST. Local.
+
+    The addresses in HPCTRAIN_NETWORK come first.
 
     Args:
         name: The name of this node, if it is not its host name.
     """
-    interfaces = _interface_addresses()
+    interfaces = list_interfaces()
+    addresses = {interface.name: interface.address for interface in interfaces}
     if configured := os.environ.get(HOST_ENV):
-        return [interfaces.get(configured, configured)]
-    excluded = {"lo", *find_virtual_bridges()}
-    ips = [address for interface, address in interfaces.items() if interface not in excluded]
-    return [name or socket.gethostname(), *ips]
-
-
-def _interface_addresses() -> dict[str, str]:
-    """Return the IPv4 address of each network interface, keyed by the interface's name."""
-    addresses = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):  # the interface has no IPv4 address
-                reply = fcntl.ioctl(sock, _SIOCGIFADDR, struct.pack("256s", name.encode()))
-                addresses[name] = socket.inet_ntoa(reply[20:24])  # sin_addr in struct ifreq
-    return addresses
+        return [addresses.get(configured, LOCALHOST if configured == "lo" else configured)]
+    selected = [] if is_single_node() else select_interfaces(interfaces)
+    preferred = [interface.address for interface in selected]
+    return list(dict.fromkeys([*preferred, name or socket.gethostname(), *addresses.values()]))
 
 
 def _can_connect(address: str, port: int) -> bool:

@@ -17,6 +17,20 @@ _LENGTH_BYTES = 4
 _MIN_WAIT_S = 0.001
 
 
+def listen(port: int = 0, *, backlog: int) -> socket.socket:
+    """Return a server socket for all addresses of this node, of both IPv4 and IPv6."""
+    if socket.has_dualstack_ipv6():
+        return socket.create_server(
+            ("", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
+        )
+    return socket.create_server(("", port), backlog=backlog)
+
+
+def get_own_address(peer: socket.socket) -> str:
+    """Return this node's address in a connection, without IPv6's prefix for an IPv4 address."""
+    return str(peer.getsockname()[0]).removeprefix("::ffff:")
+
+
 def make_token() -> str:
     """Return a new secret of 128 bits."""
     return secrets.token_hex(_TOKEN_BYTES)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.cluster import mpi_environments
 from tests.cluster.cluster import Cluster, ClusterError
-from tests.cluster.plan import HEAD
+from tests.cluster.plan import HEAD, OWN_NAMES
 from tests.cluster.slurm import Slurm
 
 EXAMPLES = """examples, as root and with the environment active:
@@ -37,6 +37,9 @@ def parse(argv: list[str]) -> argparse.Namespace:
     up.add_argument("--rate", default="1gbit", help="1gbit, 100mbit, ...; none: not limited")
     up.add_argument("--switches", type=int, default=1, help="with as many nodes on each")
     up.add_argument("--uplink", default="none", help="rate between switches, as --rate")
+    up.add_argument("--data-rate", default="", help="of a second network, eth1; as --rate")
+    up.add_argument("--own-name", choices=OWN_NAMES, default="address",
+                    help="what a node's own name leads to in its hosts file")  # fmt: skip
     up.add_argument("--mpi", choices=mpi_environments.NAMES, help="default: the MPI on PATH")
     up.add_argument("--share", type=Path, action="append", default=[], metavar="FOLDER",
                     help="a folder below /tmp that all nodes see; may be repeated")  # fmt: skip
@@ -82,6 +85,8 @@ def _run_subcommand(args: argparse.Namespace) -> int:
             args.rate,
             switches=args.switches,
             uplink=args.uplink,
+            data_rate=args.data_rate,
+            own_name=args.own_name,
             mpi=args.mpi or "",
             folder=folder,
             shared=args.share,

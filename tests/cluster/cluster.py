@@ -63,6 +63,7 @@ class Cluster:
         switches: int = 1,
         uplink: str = "none",
         data_rate: str = "",
+        own_name: str = "address",
         mpi: str = "",
         folder: Path | None = None,
         shared: Sequence[Path] = (),
@@ -77,6 +78,7 @@ class Cluster:
             switches: on how many the nodes hang, as many consecutive ones on each.
             uplink: rate of the link between each switch and the others, in each direction.
             data_rate: of a second link of each node, for data alone; see `Plan`.
+            own_name: "loopback" or "missing" for untidy hosts files; see `Plan`.
             mpi: "mpich" or "intel", which is installed if need be; empty: the MPI on PATH.
                 Commands must then name `python`, because `sys.executable` keeps its own MPI.
             folder: keeps the cluster's state; a fresh one below /tmp by default.
@@ -110,9 +112,9 @@ class Cluster:
             data_rate,
             tuple(map(str, visible)),
             mpi_folder,
+            own_name,
         )
         plan.save()
-        plan.path("hosts").write_text(plan.hosts_text())
         agent = plan.path("agent")
         agent.write_text(_AGENT.format(python=shlex.quote(sys.executable), root=str(ROOT)))
         agent.chmod(0o755)

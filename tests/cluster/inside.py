@@ -166,7 +166,9 @@ def _burst(bits: float) -> int:
 def _set_up_node_mounts(plan: Plan, name: str) -> None:
     """Host name, hosts file, /dev/shm and /tmp of this node's own; shared folders come back."""
     _run(["hostname", name])
-    _run(["mount", "--bind", str(plan.path("hosts")), "/etc/hosts"])
+    hosts = plan.path(f"hosts-{name}")
+    hosts.write_text(plan.hosts_text(name))
+    _run(["mount", "--bind", str(hosts), "/etc/hosts"])
     _run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/dev/shm"])
     _mount_node_sysfs()
     shared = {Path(path).resolve() for path in (plan.folder, *plan.shared)}

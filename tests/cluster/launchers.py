@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.cluster import mpi_environments
-from tests.cluster.plan import NETWORK, Plan
+from tests.cluster.plan import Plan
 
 _VERSION_PATTERNS = {
     "openmpi": r"Open MPI\)? (\d+)\.",
@@ -50,12 +50,15 @@ def mpirun(plan: Plan) -> Launcher:
 
 
 def environment(plan: Plan, agent: Path | None = None) -> dict[str, str]:
-    """Variables that a site's MPI would have built in: the network, and what stands for ssh."""
+    """Variables that a site's MPI would have built in, such as what stands for ssh.
+
+    None of them selects a network, since a user would have no such variable.
+    """
     ssh = str(agent or plan.path("agent"))
     common = {"OMP_NUM_THREADS": "1", "TMPDIR": "/tmp"}
-    _, family, major = mpirun(plan)
+    family = mpirun(plan).family
     if family == "openmpi":
-        return common | _openmpi_environment(ssh, major)
+        return common | _openmpi_environment(ssh)
     if not plan.slurm_conf.exists():  # under SLURM, Hydra reaches the nodes through srun
         name = "HYDRA_LAUNCHER" if family == "mpich" else "I_MPI_HYDRA_BOOTSTRAP"
         common |= {name: "rsh", f"{name}_EXEC": ssh}  # "ssh" would pass options to the agent
@@ -64,7 +67,7 @@ def environment(plan: Plan, agent: Path | None = None) -> dict[str, str]:
 
 def _mpich_environment(plan: Plan) -> dict[str, str]:
     # The UCX of newer versions, as in the image, times out here with its default transports.
-    network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
+    network = {"UCX_TLS": "tcp,self"}
     if plan.rate != "none":  # limited links are for timings, which need the library as it is
         return network
     library = plan.path("yield_when_idle.so")
@@ -77,7 +80,6 @@ def _mpich_environment(plan: Plan) -> dict[str, str]:
 def _intel_environment() -> dict[str, str]:
     return {
         "FI_PROVIDER": "tcp",
-        "FI_TCP_IFACE": "eth0",
         # All nodes share this machine's cores, so ranks neither spin nor keep to one core.
         "I_MPI_PIN": "0",
         "I_MPI_SPIN_COUNT": "1",
@@ -85,20 +87,15 @@ def _intel_environment() -> dict[str, str]:
     }
 
 
-def _openmpi_environment(agent: str, major: int) -> dict[str, str]:
-    network = {
-        "pml": "ob1",
-        "btl_tcp_if_include": NETWORK,
-        "oob_tcp_if_include": NETWORK,
+def _openmpi_environment(agent: str) -> dict[str, str]:
+    parameters = {
         "plm_rsh_agent": agent,
         # Ranks that spin take the cores from those that work: all nodes share this machine's.
         "mpi_yield_when_idle": "1",
     }
-    network["btl"] = "tcp,vader,self" if major < 5 else "tcp,sm,self"
     return {
-        **{f"OMPI_MCA_{name}": value for name, value in network.items()},
+        **{f"OMPI_MCA_{name}": value for name, value in parameters.items()},
         "PRTE_MCA_plm_ssh_agent": agent,
-        "PRTE_MCA_prte_if_include": NETWORK,
         "OMPI_ALLOW_RUN_AS_ROOT": "1",
         "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         "PRTE_ALLOW_RUN_AS_ROOT": "1",

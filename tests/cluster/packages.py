@@ -17,12 +17,14 @@ from tests.cluster.slurm import Slurm
 
 PACKAGES = (
     "iproute2", "util-linux", "mount", "hostname", "slurm-wlm", "munge", "libpmix-dev", "fuse3",
+    "nftables",
 )  # fmt: skip
 
 
 def lacking() -> list[str]:
     """Return why the cluster or SLURM cannot start here. One test checks for fuse3 itself."""
-    return [reason for reason in (missing(), Slurm.missing()) if reason]
+    firewall = None if shutil.which("nft") else "the tests of firewalls need the package nftables"
+    return [reason for reason in (missing(), Slurm.missing(), firewall) if reason]
 
 
 def main() -> int:

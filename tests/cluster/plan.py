@@ -13,6 +13,7 @@ _PREFIX = "10.77.0."
 DATA_NETWORK = "10.78.0.0/24"
 BRIDGE = "172.17.0.1/16"
 """Address of the unconnected bridge that container engines create on every machine."""
+OWN_NAMES = ("address", "loopback", "missing")
 _UNITS = {"kbit": 1e3, "mbit": 1e6, "gbit": 1e9}
 
 
@@ -53,6 +54,9 @@ class Plan:
     """Folders below /tmp that all nodes see; all else below /tmp is private to each node."""
     mpi_folder: str = ""
     """Folder of an environment of `mpi_environments`; empty: the MPI on PATH."""
+    own_name: str = "address"
+    """What a node's own name leads to in its hosts file: its "address", the "loopback" as on Debian
+    and Ubuntu, or nothing for "missing"."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.nodes <= 64:
@@ -61,6 +65,8 @@ class Plan:
             raise ValueError(f"switches = {self.switches}: {self.nodes} nodes have 1 to as many")
         if self.switches == 1 and self.uplink != "none":
             raise ValueError(f'uplink = "{self.uplink}" is between switches, and there is one')
+        if self.own_name not in OWN_NAMES:
+            raise ValueError(f'own_name = "{self.own_name}": allowed are {", ".join(OWN_NAMES)}')
         _ = bits_per_s(self.rate), bits_per_s(self.uplink), bits_per_s(self.data_rate or "none")
 
     @property
@@ -86,9 +92,14 @@ class Plan:
             return f"{_PREFIX}254"
         return f"{_PREFIX}{self.names.index(name) + 1}"
 
-    def hosts_text(self) -> str:
-        """/etc/hosts of every node."""
-        rows = ["127.0.0.1 localhost", *(f"{self.address(n)} {n}" for n in [*self.names, HEAD])]
+    def hosts_text(self, node: str = HEAD) -> str:
+        """/etc/hosts of a node."""
+        addresses = {name: self.address(name) for name in [*self.names, HEAD]}
+        if node != HEAD and self.own_name == "loopback":
+            addresses[node] = "127.0.1.1"
+        elif node != HEAD and self.own_name == "missing":
+            del addresses[node]
+        rows = ["127.0.0.1 localhost", *(f"{at} {name}" for name, at in addresses.items())]
         return "\n".join(rows) + "\n"
 
     def path(self, *parts: str) -> Path:

@@ -14,7 +14,8 @@
     qdel        asks PBS to delete its own job, and trains on
     raises:KIND:NODE:CODE  reports a failure of that kind on NODE after step 5
 
-`hpctrain job-script` is the real one, but the script does not wait for the pauses that it orders.
+`hpctrain job-script` is the real one, but the script neither waits for the pauses that it orders
+nor probes this machine's networks.
 It runs as a fork of a server that has imported it, unless the test is marked cold.
 """
 
@@ -108,7 +109,8 @@ set -o pipefail
 set -a; source "${{0%/*}}/job-script.env"
 {sys.executable} -c 'import sys
 from hpctrain.launch.restart.command import answer_job_script
-sys.exit(answer_job_script(sys.argv[1:]))' "$@" | sed 's/pause_s=[0-9]*/pause_s=0/'
+sys.exit(answer_job_script(sys.argv[1:]))' "$@" |
+    sed -E 's/pause_s=[0-9]*/pause_s=0/; s/ probes_n.*//'
 """
 
 PRELUDES = {

@@ -30,7 +30,9 @@ run_job() {
     made_stop_file=''
     user_stop=''
     launcher_pid=''
-    healthy=''
+    healthy=''  # the nodes that have passed the latest probe
+    network=''  # the network that the latest probe has chosen
+    probes_network=no  # hpctrain says when a probe is needed
     rc=''  # the exit code of the latest attempt
     chosen=()  # the nodes of a restart, or those to avoid after a requeue
     temporary=()  # the files to remove at the end
@@ -49,6 +51,7 @@ run_job() {
     prepare_command
 
     begin_job
+    [[ $action != start || $probes_network != yes ]] || probe_network "${allocated[*]}"
     run_attempts
     rm -rf "${temporary[@]}"
     queue_next_attempt
@@ -158,6 +161,7 @@ run_attempts() {
             healthy=${allocated[*]}  # the job is about to end, and has no time for a probe
         else
             healthy=$(print_healthy_nodes | sort -V | paste -sd' ')
+            [[ $probes_network != yes || $healthy != *" "* ]] || probe_network "$healthy"
         fi
         say "allocated nodes: ${allocated[*]}; responding: $healthy"
         decide healthy="$healthy"
@@ -195,6 +199,8 @@ run_attempt() {
     local -x HPCTRAIN_REPORTS=$reports
     local -x HPCTRAIN_FAILED_NODES=$reports.nodes
     local -x HPCTRAIN_CODE=$code
+    # The user's own choice wins. That of the probe stays local, or a follow-up job would inherit it.
+    [ -z "$network" ] || local -x HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$network}
     status_before=$(print_status)
 
     build_launch "${active[@]}"
@@ -420,7 +426,7 @@ requeue_within_limits() {
     fi
 }
 
-# ---- The probe of the nodes after a failure
+# ---- Probes of the nodes
 
 # Prints the nodes that end the failed attempt's processes, and then pass a test of their GPUs.
 print_healthy_nodes() {
@@ -445,6 +451,22 @@ print_healthy_nodes() {
         probe_on "$node" >&2 && echo "$node" &
     done
     wait
+}
+
+# Tests the networks among the nodes in the list $1. Sets `network` to the fastest one that works,
+# and `healthy` to the nodes that it connects. Before the first attempt, it also sets `active`.
+probe_network() {
+    local probed folder=$state_path.$job_id.network
+    read -ra probed <<<"$1"
+    rm -rf "$folder"
+    probe=("${hpctrain[@]}" job-script links folder="$folder" n_nodes=${#probed[@]})
+    (
+        # The nodes report which network the failed attempt has used.
+        [ -z "$network" ] || export HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$network}
+        probe_s=$((probe_s + 70)) probe_on "${probed[@]}" >&2
+    )
+    ask network folder="$folder" probed="$1" action="$action"
+    rm -rf "$folder"
 }
 
 # On a node: kills all processes that have the variable $1, and then runs the other arguments.

@@ -10,7 +10,7 @@ from multiprocessing.connection import Connection
 
 from hpctrain.errors import RendezvousTimeoutError
 from hpctrain.host.launcher_env import RUN_ID
-from hpctrain.transport.tcp_handshake import accept_peer, send_greeting
+from hpctrain.transport.tcp_handshake import accept_peer, listen, send_greeting
 
 _TIMEOUT_S = 120.0
 _HANDSHAKE_TIMEOUT_S = 10.0
@@ -27,7 +27,7 @@ def connect_ranks(env: Mapping[str, str]) -> list[Connection]:
     deadline_s = time.monotonic() + _TIMEOUT_S
     if env["RANK"] == "0":
         peers: list[socket.socket] = []
-        with socket.create_server(("", port), backlog=size) as server:
+        with listen(port, backlog=size) as server:
             server.settimeout(1)
             while len(peers) < size - 1 and time.monotonic() < deadline_s:
                 with suppress(TimeoutError, ConnectionError):

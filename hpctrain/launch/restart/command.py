@@ -4,6 +4,8 @@
     begin NAME=VALUE ...     before a job's first attempt: its number, its nodes and its code
     decide NAME=VALUE ...    after each attempt
     probe gpus=N             on each node, after a failure
+    links folder=DIR ...     on each node, to probe the networks
+    network NAME=VALUE ...   after that probe: the network to use, and the nodes that it connects
 
 The names are those of the script's variables, and the reply is one line of bash assignments. Queued
 scripts call a later release too, so a name that is added needs a default. The command may run in a
@@ -27,10 +29,12 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain import errors
+from hpctrain.host.interfaces import list_interfaces
 from hpctrain.launch.frozen_code import select_code
 from hpctrain.launch.job_script.restart_logic import read_restart_logic
 from hpctrain.launch.own_checkpoints.options import JOB_STOP, TOTAL_ATTEMPTS_FACTOR
 from hpctrain.launch.own_checkpoints.progress import OwnProgress, measure_own_progress
+from hpctrain.launch.restart import network_probe
 from hpctrain.launch.restart.decision import (
     Attempt,
     Decision,
@@ -64,6 +68,7 @@ from hpctrain.transport.failure_detection.failure_reports import (
     FailureReport,
     read_reports,
 )
+from hpctrain.transport.network_choice import NETWORK_ENV
 
 _Variables = Mapping[str, Any]
 
@@ -73,7 +78,13 @@ def answer_job_script(arguments: Sequence[str]) -> int:
     if list(arguments) in (["logic", "slurm"], ["logic", "pbs"]):
         print(read_restart_logic(arguments[1]), end="")
         return errors.EXIT_COMPLETE
-    commands = {"begin": _begin_job, "decide": _decide_after_attempt, "probe": _probe_node}
+    commands = {
+        "begin": _begin_job,
+        "decide": _decide_after_attempt,
+        "probe": _probe_node,
+        "links": _probe_links,
+        "network": _choose_network,
+    }
     if len(arguments) < 2 or arguments[0] not in commands:
         errors.warn_user("job-script is only for job scripts. Give `logic slurm` or `logic pbs`")
         return errors.EXIT_USAGE
@@ -112,7 +123,10 @@ def _begin_job(variables: _Variables) -> None:
         predecessor_file.unlink(missing_ok=True)
     allocated = variables["allocated"].split()
     nodes = choose_nodes(allocated, _read_limits(variables, history), history.node_failures)
-    print(f"action=start attempt={attempt} code={shlex.quote(code)} active=({shlex.join(nodes)})")
+    reply = f"action=start attempt={attempt} code={shlex.quote(code)} active=({shlex.join(nodes)})"
+    needs_probe = len(allocated) > 1 and len(list_interfaces()) > 1
+    is_given = bool(os.environ.get(NETWORK_ENV))
+    print(f"{reply} probes_network={'yes' if needs_probe and not is_given else 'no'}")
 
 
 def _explain_unwanted_requeue(variables: _Variables, history: History) -> str:
@@ -191,7 +205,11 @@ def _decide_after_attempt(variables: _Variables) -> None:
     nodes = shlex.join(decision.nodes)
     reply = f"action={decision.action} rc={code} pause_s={decision.pause_s} chosen=({nodes})"
     needs_memory = any(report.kind == "memory" for report in attempt.reports)
-    print(f"{reply} needs_memory={'yes' if needs_memory else 'no'}")
+    # Other nodes than this one may have an interface that has kept MPI from connecting them.
+    has_stalled = any(report.kind == "lost" for report in attempt.reports)
+    needs_probe = len(attempt.allocated_nodes) > 1 and (has_stalled or len(list_interfaces()) > 1)
+    reply += f" needs_memory={'yes' if needs_memory else 'no'}"
+    print(f"{reply} probes_network={'yes' if needs_probe else 'no'}")
 
 
 def _measure_own_progress(variables: _Variables, history: History) -> OwnProgress | None:
@@ -263,6 +281,35 @@ def _record_failure(variables: _Variables, attempt: Attempt, decision: Decision)
 
 def _probe_node(variables: _Variables) -> None:
     probe_gpus(int(variables["gpus"]), needs_memory=variables.get("needs_memory") == "yes")
+
+
+def _probe_links(variables: _Variables) -> None:
+    network_probe.probe_own_links(Path(variables["folder"]), int(variables["n_nodes"]))
+
+
+def _choose_network(variables: _Variables) -> None:
+    """Reply with the network, and with the probed nodes that it connects as `healthy`."""
+    probed = variables["probed"].split()
+    has_failed = variables["action"] == "probe"
+    results = network_probe.read_probed_nodes(Path(variables["folder"]), len(probed))
+    if not results:
+        _log(variables, "some nodes have not finished the probe of the networks")
+        print(f"action={variables['action']}")
+        return
+    n_needed = int(variables["nodes"])
+    choice = network_probe.choose_network(results, n_needed=n_needed, has_failed=has_failed)
+    for message in choice.messages:
+        _log(variables, message)
+    left_out = {host.partition(".")[0] for host in choice.left_out}
+    usable = [node for node in probed if node.partition(".")[0] not in left_out]
+    reply = f"action={variables['action']} healthy={shlex.quote(' '.join(usable))}"
+    if choice.network:
+        reply += f" network={shlex.quote(choice.network)}"
+    if not has_failed:
+        history = read_history(_history_file(variables, variables["job_id"])) or History()
+        nodes = choose_nodes(usable, _read_limits(variables, history), history.node_failures)
+        reply += f" active=({shlex.join(nodes)})"
+    print(reply)
 
 
 def _read_limits(variables: _Variables, history: History) -> Limits:

@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import TracebackType
@@ -129,6 +129,23 @@ def report_stall(text: str, kind: FailureKind = "lost") -> None:
     """Tell the job script, if there is one, that all ranks have stalled."""
     report = FailureReport(kind, EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
     _call_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
+
+
+@contextmanager
+def report_if_killed(text: str) -> Iterator[None]:
+    """Tell the job script this reason if the process dies in the block; "" tells it nothing."""
+    # The name sorts last, so a report that a rank has written itself comes first.
+    file = _create_file("~if-killed.json") if text else None
+    if file:
+        with suppress(OSError), file:
+            report = FailureReport("lost", EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
+            json.dump(asdict(report), file)
+    try:
+        yield
+    finally:
+        if file:
+            with suppress(OSError):
+                os.unlink(file.name)
 
 
 def report_open_end() -> None:

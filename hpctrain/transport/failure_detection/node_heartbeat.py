@@ -20,9 +20,16 @@ import time
 from collections.abc import Callable, Sequence
 
 from hpctrain.errors import UsageError
+from hpctrain.host.interfaces import list_interfaces
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.rendezvous_address import find_rank0_address
-from hpctrain.transport.tcp_handshake import accept_peer, make_token, send_greeting
+from hpctrain.transport.tcp_handshake import (
+    accept_peer,
+    get_own_address,
+    listen,
+    make_token,
+    send_greeting,
+)
 from hpctrain.units import parse_duration_s
 
 NODE_TIMEOUT_ENV = "HPCTRAIN_NODE_TIMEOUT"
@@ -37,6 +44,8 @@ _HANDSHAKE_TIMEOUT_S = 1.0
 _HOST_DOWN_ERRNOS = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
 """Errors for a host that does not respond; a connection reset comes from a live host."""
 _ACK = b"+"
+_TCPI_PROBES = 3
+"""The byte of Linux's struct tcp_info that counts the unanswered keepalive probes."""
 
 
 def read_node_timeout_s() -> int:
@@ -78,6 +87,8 @@ class NodeFailureDetector:
         self._closed = False
         self.n_nodes = nodes = comm.topology.n_nodes
         hosts = comm.topology.hosts
+        self._own_host = hosts[comm.rank]
+        self._own_addresses: set[str] = set()
         if nodes == 1:
             return
         leaders = [comm.topology.ranks_on_node(node)[0] for node in range(1, nodes)]
@@ -86,7 +97,7 @@ class NodeFailureDetector:
             unreachable = ""
         else:
             address, unreachable = find_rank0_address(comm)
-        server = socket.create_server(("", 0), backlog=nodes) if comm.rank == 0 else None
+        server = listen(backlog=nodes) if comm.rank == 0 else None
         endpoint = (server.getsockname()[1], make_token()) if server else None
         port, token = comm.broadcast_json(endpoint)
         problem = "" if address else unreachable
@@ -144,6 +155,7 @@ class NodeFailureDetector:
         # The first interval is the idle time, and each further one is an unanswered probe.
         peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _KEEPALIVE_INTERVALS - 1)
         self._peers[peer] = host
+        self._own_addresses.add(get_own_address(peer))
 
     def _monitor_peers(self) -> None:
         """Watch the TCP connections to other nodes for failures, until all are closed or lost.
@@ -170,6 +182,25 @@ class NodeFailureDetector:
         except OSError as error:
             if error.errno in _HOST_DOWN_ERRNOS and not self._closed:
                 self._closed = True
-                self.lost_hosts.append(self._peers[peer])
-                self._on_loss(f"{self._peers[peer]} does not answer any more ({error.strerror})")
+                if self._is_cut_off():
+                    self.lost_hosts.append(self._own_host)
+                    self._on_loss(f"{self._own_host} is cut off from the other nodes")
+                else:
+                    host = self._peers[peer]
+                    self.lost_hosts.append(host)
+                    self._on_loss(f"{host} does not answer any more ({error.strerror})")
             return False
+
+    def _is_cut_off(self) -> bool:
+        """Return True if this node has lost its own link, or most of several peers are silent."""
+        used = [each for each in list_interfaces() if each.address in self._own_addresses]
+        if any(not interface.has_link for interface in used):
+            return True
+        # The peers' probes are at most one interval apart, so those that fell silent together with
+        # the first one have missed at least two by now.
+        n_silent = 0
+        for peer in self._peers:
+            if peer.fileno() >= 0:  # a peer that has exited is closed
+                info = peer.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCPI_PROBES + 1)
+                n_silent += info[_TCPI_PROBES] >= 2
+        return n_silent > self.n_nodes / 2

@@ -60,6 +60,7 @@ log = logging.getLogger(__name__)
 HEARTBEAT_TIMEOUT_ENV = "HPCTRAIN_HEARTBEAT_TIMEOUT"
 """Environment variable that sets how long a rank may be unresponsive; 0 means no limit."""
 _HEARTBEAT_TIMEOUT_S = 90.0
+_FIRST_EXCHANGE_S = 45.0
 _STALL_ENV = "HPCTRAIN_STALL"
 _MIN_BEATS_PER_STALL = 10
 _MAX_NAMED_RANKS = 4
@@ -502,6 +503,14 @@ def _log_stacks(idle_s: float) -> None:
     text = f"stacks after {idle_s:.0f} s without progress:\n{format_all_thread_stacks()}"
     with suppress(RuntimeError):  # Python 3.12 starts no thread once the script has ended
         threading.Thread(target=log.info, args=("%s", text), daemon=True).start()
+
+
+def read_first_exchange_limit_s() -> float | None:
+    """Return the time for the ranks' first messages, or None if limits are turned off. Local."""
+    limit_s = _read_timeout(HEARTBEAT_TIMEOUT_ENV, _FIRST_EXCHANGE_S)
+    if limit_s is None or _read_timeout(_STALL_ENV, _FIRST_EXCHANGE_S) is None:
+        return None
+    return max(limit_s, _FIRST_EXCHANGE_S)
 
 
 def _read_timeout(variable: str, default_s: float) -> float | None:

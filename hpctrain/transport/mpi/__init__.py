@@ -10,7 +10,8 @@ import faulthandler
 import os
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from pathlib import Path
 from types import ModuleType
@@ -20,10 +21,20 @@ import mpi4py
 from hpctrain.errors import EXIT_PROCESS_LOST, BackendError, warn_user
 from hpctrain.host import exit_handlers
 from hpctrain.host.compile_caches import ThisNode, use_private_compile_caches
-from hpctrain.host.launcher_env import check_launcher_matches_mpi, detect_launcher_from_env
+from hpctrain.host.interfaces import (
+    Interface,
+    find_dead_ends,
+    find_virtual_bridges,
+    list_interfaces,
+)
+from hpctrain.host.launcher_env import (
+    check_launcher_matches_mpi,
+    detect_launcher_from_env,
+    is_single_node,
+)
 from hpctrain.host.open_files import raise_open_file_limit
 from hpctrain.host.openmp_binding import release_openmp_binding
-from hpctrain.transport import openmpi_tuning
+from hpctrain.transport import network_choice, openmpi_tuning
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
 from hpctrain.transport.failure_detection.exit_timeout import read_exit_timeout_s
@@ -33,10 +44,14 @@ from hpctrain.transport.failure_detection.node_heartbeat import (
     NodeFailureDetector,
     read_node_timeout_s,
 )
-from hpctrain.transport.failure_detection.watchdog import stop_all_watchdogs
+from hpctrain.transport.failure_detection.watchdog import (
+    read_first_exchange_limit_s,
+    stop_all_watchdogs,
+)
 from hpctrain.transport.init_barrier import wait_until_mpi_is_initialized
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.exit_channel import ExitChannel
+from hpctrain.transport.mpi.first_exchange import FirstExchange
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
 from hpctrain.transport.mpich_ring import MpichRing
@@ -68,18 +83,23 @@ class _MpiState:
     """The algorithm of the library's MPI_Allreduce."""
     mpich_ring: MpichRing | None = None
     launcher: str = ""
+    interfaces: Sequence[Interface] = ()
+    """The interfaces that MPI may use for TCP between nodes."""
     comm: MPI.Intracomm | None = None
     """The mpi4py communicator behind `world`."""
     has_trained = False
     after_end: Callable[[], None] = lambda: None
 
 
-def start() -> MpiCommunicator:
+def start(*, has_time_limit: bool = True) -> MpiCommunicator:
     """Initialize MPI once, and return the world communicator. Collective over all ranks.
 
-    Selects the all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a launcher of
-    another MPI family, installs the abort guard, raises the limit on open files, and makes the
-    compile caches private. A second call returns the same communicator.
+    Selects the network and the all-reduce algorithm, requests MPI_THREAD_MULTIPLE, rejects a
+    launcher of another MPI family, installs the abort guard, raises the limit on open files, and
+    makes the compile caches private. A second call returns the same communicator.
+
+    Args:
+        has_time_limit: False to only warn if the first messages between nodes do not arrive.
 
     Raises:
         BackendError: The launcher started several processes that MPI does not see, or another
@@ -93,16 +113,21 @@ def start() -> MpiCommunicator:
     # Validate the timeout variables now, before any other rank can be waiting for this one.
     read_node_timeout_s()
     read_exit_timeout_s()
+    limit_s = read_first_exchange_limit_s() if has_time_limit else None
 
     launch = detect_launcher_from_env()
     library = MPI.Get_library_version().strip("\0\n ")
-    _initialize_mpi(library, launch.family)
+    conf_files = openmpi_tuning.find_mca_param_files(
+        os.environ, openmpi_tuning.find_loaded_library()
+    )
+    have_arrived = _waits_in_mpi_init(conf_files)
+    _initialize_mpi(library, launch.family, conf_files)
     check_launcher_matches_mpi(launch, MPI.COMM_WORLD.Get_size(), library)
     _MpiState.launcher = launch.title
 
     # On a duplicate, hpctrain's messages cannot match those of the script.
-    comm = MPI.COMM_WORLD.Dup()
-    world = _make_world_communicator(comm)
+    with _duplicate_world(limit_s, have_arrived=have_arrived) as comm:
+        world = _make_world_communicator(comm)
     _MpiState.world = world
     _MpiState.comm = comm
     ThisNode.is_first = world.topology.node_of[world.rank] == world.topology.node_of[0]
@@ -119,6 +144,8 @@ def start() -> MpiCommunicator:
     _MpiState.guard.install_excepthooks()
     report_crashes()
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
+    if world.rank == 0 and world.topology.n_nodes > 1:
+        _log_network(_MpiState.heartbeat.note)
     # These run in reverse order, and before `_finalize_mpi`, which was registered earlier.
     exit_handlers.register(lambda: _MpiState.after_end())
     exit_handlers.register(_MpiState.guard.wait_for_others_at_exit)
@@ -128,17 +155,52 @@ def start() -> MpiCommunicator:
     return world
 
 
-def _initialize_mpi(library: str, launcher_family: str) -> None:
-    """Call MPI_Init_thread with the settings that select the all-reduce algorithm. Collective."""
-    library_path = openmpi_tuning.find_loaded_library()
+def _waits_in_mpi_init(conf_files: Sequence[Path]) -> bool:
+    """Return True if MPI_Init is still to come, and will wait for all ranks. Local."""
+    asynchronous = ("pmix_base_async_modex", "async_mpi_init")
+    values = [openmpi_tuning.read_mca_param(name, os.environ, conf_files) for name in asynchronous]
+    return not MPI.Is_initialized() and all(value in ("", "0", "false") for value in values)
+
+
+def _duplicate_world(
+    limit_s: float | None, *, have_arrived: bool
+) -> AbstractContextManager[MPI.Intracomm]:
+    """Return a context with a duplicate of MPI_COMM_WORLD, as `FirstExchange` does. Collective."""
+    if is_single_node() or MPI.COMM_WORLD.Get_size() == 1:
+        return nullcontext(MPI.COMM_WORLD.Dup())
+    return FirstExchange(_MpiState.interfaces, limit_s, have_arrived=have_arrived).connect()
+
+
+def _log_network(heartbeat_problem: str) -> None:
+    warn_user(f"network between nodes: {network_choice.describe_network(_MpiState.interfaces)}")
+    if heartbeat_problem:
+        warn_user(
+            f"warning: a lost node will be noticed late, because {heartbeat_problem}. A firewall "
+            "may block all ports but MPI's"
+        )
+
+
+def _initialize_mpi(library: str, launcher_family: str, conf_files: Sequence[Path]) -> None:
+    """Call MPI_Init_thread with the settings for the network and the all-reduce. Collective."""
+    dead_ends = find_virtual_bridges()
+    if not is_single_node():
+        network_choice.export_selected_network(conf_files)
+        interfaces = list_interfaces()
+        dead_ends += [interface.name for interface in find_dead_ends(interfaces)]
+        _MpiState.interfaces = network_choice.find_mpi_interfaces(
+            interfaces, conf_files, is_open_mpi="Open MPI" in library
+        )
+    # HPCTRAIN_NETWORK names several networks only if they are equally fast.
+    is_selected = bool(os.environ.get(network_choice.NETWORK_ENV))
     has_fabric = openmpi_tuning.has_fast_fabric(os.environ)
     tuning = openmpi_tuning.choose_mca_params(
         library,
         os.environ,
-        openmpi_tuning.find_mca_param_files(os.environ, library_path),
-        openmpi_tuning.find_virtual_bridges(),
+        conf_files,
+        dead_ends,
         openmpi_tuning.private_shm_dir(),
         has_fabric=has_fabric,
+        mixes_networks=len(_MpiState.interfaces) > 1 and not is_selected,
     )
     ring = None
     if "Open MPI" not in library:
@@ -290,6 +352,7 @@ def get_mpi_info() -> dict[str, str]:
         lost_node = f"after {read_node_timeout_s()} s"
     return {
         "lost_node": lost_node,
+        "interfaces": ",".join(interface.name for interface in _MpiState.interfaces),
         "mpi_library": MPI.Get_library_version().splitlines()[0].strip(" \0"),
         "mpi_standard": ".".join(map(str, MPI.Get_version())),
         "mpi_thread_level": levels[MPI.Query_thread()],

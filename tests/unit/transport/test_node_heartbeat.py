@@ -57,6 +57,9 @@ def test_an_unresponsive_host_is_reported_once(monkeypatch):
     lost = next(peer for peer, host in watches[0]._peers.items() if host == "node2")
 
     class Silent:
+        def fileno(self):
+            return -1
+
         def recv(self, _):
             raise OSError(errno.ETIMEDOUT, "Connection timed out")
 

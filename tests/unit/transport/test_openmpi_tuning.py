@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.host.interfaces import find_virtual_bridges
 from hpctrain.transport import openmpi_tuning
 from hpctrain.transport.openmpi_tuning import (
     RING_FROM_BYTES,
@@ -16,7 +17,6 @@ from hpctrain.transport.openmpi_tuning import (
     coll_tuned_rules_file,
     describe_mpi_allreduce,
     find_mca_param_files,
-    find_virtual_bridges,
     has_fast_fabric,
     is_forced_ring,
     set_mca_params_in_env,
@@ -126,7 +126,12 @@ def test_a_site_that_chose_its_transports_keeps_them(tmp_path: Path) -> None:
 
 
 def test_container_bridges_are_excluded(tmp_path: Path) -> None:
-    ports = {"docker0": ["veth1a2b"], "virbr0": [], "br0": ["vnet0", "eno1"], "eno1": None}
+    ports = {
+        "docker0": ["veth1a2b"],
+        "virbr0": ["virbr0-nic"],
+        "br0": ["vnet0", "eno1"],
+        "eno1": None,
+    }
     for name, attached in ports.items():
         (tmp_path / name).mkdir()
         for port in attached or []:

@@ -7,6 +7,7 @@ import socket
 import pytest
 
 from hpctrain.errors import BackendError
+from hpctrain.host.interfaces import Interface
 from hpctrain.transport import nccl_reducer, rendezvous_address
 from hpctrain.transport.failure_detection.node_heartbeat import NodeFailureDetector
 from hpctrain.transport.rendezvous_address import HOST_ENV, find_rank0_address, own_hostname_and_ips
@@ -48,9 +49,8 @@ def test_all_ranks_fail_immediately_if_no_address_works(network):
 
 
 def test_the_rendezvous_address_can_be_set_by_interface_or_host_name(monkeypatch):
-    monkeypatch.setattr(
-        rendezvous_address, "_interface_addresses", lambda: {"lo": "127.0.0.1", "ib0": "10.0.0.1"}
-    )
+    interfaces = [Interface("ib0", "10.0.0.1", "10.0.0.0/8")]
+    monkeypatch.setattr(rendezvous_address, "list_interfaces", lambda: interfaces)
     monkeypatch.delenv(HOST_ENV, raising=False)
     assert own_hostname_and_ips() == [socket.gethostname(), "10.0.0.1"]
     monkeypatch.setenv(HOST_ENV, "ib0")
@@ -63,4 +63,3 @@ def test_an_address_of_this_node_itself_is_skipped():
     """Container bridges have the same address on every node."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         assert not rendezvous_address._can_connect("127.0.0.1", server.getsockname()[1])
-    assert "127.0.0.1" in rendezvous_address._interface_addresses().values()

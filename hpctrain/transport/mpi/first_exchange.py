@@ -1,0 +1,157 @@
+"""Puts a time limit on the first MPI messages between nodes, which no watchdog covers yet.
+
+Each rank exchanges a small and then a large message with its two neighbors in rank order. That
+ring enters and leaves every node, and costs four messages per rank.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import NoReturn
+
+from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
+from hpctrain.host.interfaces import Interface
+from hpctrain.transport.failure_detection.failure_reports import report_if_killed, report_stall
+from hpctrain.transport.failure_detection.watchdog import HEARTBEAT_TIMEOUT_ENV
+from hpctrain.transport.mpi.load_library import MPI
+from hpctrain.transport.network_choice import NETWORK_ENV
+
+_LARGE_BYTES = 20_000
+"""More than a jumbo frame holds, and less than libraries send without a handshake."""
+_LARGE_WARNING_S = 5.0
+"""Time after which a missing large message is reported. Open MPI may abort a few seconds later."""
+_BYSTANDER_S = 10.0
+"""Extra time in collectives, so that the ranks at a broken link report it first."""
+_RANKS_PER_EXTRA_S = 50
+_PRINT_S = 2.0
+"""Time for the other ranks at a broken link to print, before the first one ends the launch."""
+_BLOCKED = (
+    "A firewall may block MPI's ports, or an interface may lead to no other node. Select one that "
+    f"connects all nodes with {NETWORK_ENV}=NAME. Under Open MPI, name an open range of ports with "
+    "OMPI_MCA_btl_tcp_port_min_v4 and OMPI_MCA_btl_tcp_port_range_v4"
+)
+_WRONG_MTU = (
+    "Small messages arrive, so a switch port or a node probably has a smaller MTU than this node. "
+    f"Ask the site to correct it, or select another network with {NETWORK_ENV}=NAME"
+)
+
+
+class FirstExchange:
+    """Makes the ranks' first messages, and ends this rank with code 71 if they do not arrive.
+
+    Args:
+        interfaces: The interfaces that MPI may use for TCP, for the error message.
+        limit_s: The time for a message to arrive, or None to warn and go on waiting.
+        have_arrived: True if all ranks are known to be here, because they have just left MPI_Init.
+            Otherwise a rank may still be importing or preparing data, and a wait only warns.
+    """
+
+    def __init__(
+        self, interfaces: Sequence[Interface], limit_s: float | None, *, have_arrived: bool
+    ) -> None:
+        self._interfaces = interfaces
+        self._has_limit = limit_s is not None
+        self._limit_s = limit_s or 60.0
+        self._have_arrived = have_arrived
+        self._rank = MPI.COMM_WORLD.Get_rank()
+        self._size = MPI.COMM_WORLD.Get_size()
+        self._awaited: list[int] = []
+        """The neighbors whose message is missing; empty in a collective."""
+
+    @contextmanager
+    def connect(self) -> Iterator[MPI.Intracomm]:
+        """Yield a tested duplicate of MPI_COMM_WORLD, and watch the block as well. Collective."""
+        collective_s = self._limit_s + _BYSTANDER_S + self._size / _RANKS_PER_EXTRA_S
+        # Open MPI itself aborts if it finds no route, and then nobody could report the reason.
+        reason = (
+            "MPI has aborted in its first messages, probably because of a firewall, a wrong MTU or "
+            f"an interface that leads nowhere. {self._describe_node()}"
+        )
+        with report_if_killed(reason if self._have_arrived and self._rank == 0 else ""):
+            if self._have_arrived:  # and so the script has no messages of its own on the way
+                with self._watch(self._limit_s, _BLOCKED):
+                    self._exchange_with_neighbors(MPI.COMM_WORLD, 1)
+            with self._watch(collective_s, _BLOCKED):
+                comm = MPI.COMM_WORLD.Dup()
+            if not self._have_arrived:
+                self._have_arrived = True
+                with self._watch(self._limit_s, _BLOCKED):
+                    self._exchange_with_neighbors(comm, 1)
+            with self._watch(collective_s, _BLOCKED):
+                comm.Barrier()  # or a neighbor's missing small message would delay its large one
+            with (
+                _call_if_slow(_LARGE_WARNING_S, partial(self._warn, _LARGE_WARNING_S, _WRONG_MTU)),
+                self._watch(self._limit_s, _WRONG_MTU),
+            ):
+                self._exchange_with_neighbors(comm, _LARGE_BYTES)
+            with self._watch(collective_s, _BLOCKED):
+                yield comm
+
+    def _exchange_with_neighbors(self, comm: MPI.Intracomm, n_bytes: int) -> None:
+        neighbors = sorted({(self._rank - 1) % self._size, (self._rank + 1) % self._size})
+        self._awaited = list(neighbors)
+        receives = [comm.Irecv(bytearray(n_bytes), source=rank) for rank in neighbors]
+        sends = [comm.Isend(bytes(n_bytes), dest=rank) for rank in neighbors]
+        for _ in neighbors:
+            self._awaited.remove(neighbors[MPI.Request.Waitany(receives)])
+        MPI.Request.Waitall(sends)
+
+    @contextmanager
+    def _watch(self, timeout_s: float, advice: str) -> Iterator[None]:
+        try:
+            with _call_if_slow(timeout_s, partial(self._on_timeout, timeout_s, advice)):
+                yield
+        except MPI.Exception as error:
+            self._end(f"at rank {self._rank}, MPI has failed ({error})", advice)
+
+    def _on_timeout(self, timeout_s: float, advice: str) -> None:
+        if not self._have_arrived:
+            self._warn(timeout_s, f"A rank may not have called hpctrain yet. If all have: {advice}")
+        elif not self._has_limit:
+            self._warn(timeout_s, advice)
+        else:
+            advice += f". {HEARTBEAT_TIMEOUT_ENV}=10m gives it more time"
+            self._end(self._describe_wait(timeout_s), advice)
+
+    def _warn(self, waited_s: float, advice: str) -> None:
+        if self._awaited or self._rank <= 1:  # of two ranks, at least one is not the late one
+            warn_user(
+                f"warning: {self._describe_wait(waited_s)}. {self._describe_node()}. {advice}"
+            )
+
+    def _end(self, problem: str, advice: str) -> NoReturn:
+        text = f"the nodes cannot reach each other: {problem}. {self._describe_node()}"
+        warn_user(f"{text}. {advice}")
+        report_stall(text)
+        time.sleep(_PRINT_S)
+        os._exit(EXIT_PROCESS_LOST)  # MPI_Abort may wait for the unreachable nodes
+
+    def _describe_wait(self, waited_s: float) -> str:
+        peers = " and ".join(f"rank {rank}" for rank in self._awaited) or "the other ranks"
+        return f"rank {self._rank} has waited {waited_s:.0f} s for a message from {peers}"
+
+    def _describe_node(self) -> str:
+        texts = []
+        for interface in self._interfaces:
+            state = f"MTU {interface.mtu}" if interface.has_link else "no link"
+            family = "IPv6 only, " if ":" in interface.address else ""
+            texts.append(f"{interface.name} ({interface.address}, {family}{state})")
+        return f"On {socket.gethostname()}, MPI has {' and '.join(texts) or 'no interface'}"
+
+
+@contextmanager
+def _call_if_slow(timeout_s: float, callback: Callable[[], None]) -> Iterator[None]:
+    """Call `callback` from another thread if the block takes longer than `timeout_s`."""
+    timer = threading.Timer(timeout_s, callback)
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()

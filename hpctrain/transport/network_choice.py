@@ -1,0 +1,136 @@
+"""Tells MPI over TCP and Gloo which network to use between nodes. Loads neither MPI nor torch.
+
+HPCTRAIN_NETWORK names that network. A user sets it, or the job script after it has probed the
+nodes. A library's own setting always wins, and InfiniBand, Slingshot and NCCL are left alone.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpctrain.errors import UsageError
+from hpctrain.host.interfaces import (
+    Interface,
+    find_dead_ends,
+    find_interface_toward,
+    list_interfaces,
+)
+from hpctrain.transport.openmpi_tuning import has_fast_fabric, read_mca_param
+
+NETWORK_ENV = "HPCTRAIN_NETWORK"
+"""Environment variable that lists interfaces or subnets, separated by commas, the best first."""
+HOST_ENV = "HPCTRAIN_HOST"
+"""Environment variable that gives rank 0's address or interface; a site profile can set it."""
+_GLOO_ENV = "GLOO_SOCKET_IFNAME"
+_OPEN_MPI_ENV = "OMPI_MCA_btl_tcp_if_include"
+_MPICH_ENVS = (
+    "UCX_NET_DEVICES",
+    "FI_TCP_IFACE",
+    "FI_SOCKETS_IFACE",
+    "MPIR_CVAR_NEMESIS_TCP_NETWORK_IFACE",
+)
+"""The variables of the transports that MPICH and Intel MPI may use for TCP."""
+_OTHER_MPICH_ENVS = ("I_MPI_HYDRA_IFACE", "HYDRA_IFACE", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME")
+
+
+def select_interfaces(interfaces: Sequence[Interface]) -> list[Interface]:
+    """Return the interfaces that HPCTRAIN_NETWORK names, in its order; none if it is unset.
+
+    Raises:
+        UsageError: It names none of them.
+    """
+    given = os.environ.get(NETWORK_ENV)
+    if not given:
+        return []
+    selected = [each for text in given.split(",") for each in interfaces if each.matches([text])]
+    if not selected:
+        allowed = ", ".join(f"{each.name} ({each.subnet})" for each in interfaces)
+        raise UsageError(
+            f"{NETWORK_ENV}={given}: {socket.gethostname()} has no such interface or subnet, only "
+            f"{allowed or 'the loopback'}. Name one that all nodes have, or unset the variable"
+        )
+    return list(dict.fromkeys(selected))
+
+
+def export_selected_network(conf_files: Sequence[Path]) -> None:
+    """Translate HPCTRAIN_NETWORK into the libraries' own variables, before they start. Local.
+
+    Args:
+        conf_files: Open MPI's parameter files, in which a site may have chosen the interfaces.
+
+    Raises:
+        UsageError: This node has no such network.
+    """
+    names = [interface.name for interface in select_interfaces(list_interfaces())]
+    if not names:
+        return
+    os.environ.setdefault(_GLOO_ENV, names[0])
+    if not any(_read_open_mpi_lists(conf_files)):
+        os.environ[_OPEN_MPI_ENV] = ",".join(names)
+    has_own_choice = any(name in os.environ for name in (*_MPICH_ENVS, *_OTHER_MPICH_ENVS))
+    if not has_own_choice and not has_fast_fabric(os.environ):
+        os.environ.update(dict.fromkeys(_MPICH_ENVS, names[0]))
+        os.environ["UCX_NET_DEVICES"] = ",".join(names)  # only this one takes a list
+
+
+def export_gloo_interface(rank0_address: str) -> None:
+    """Make Gloo use the route to rank 0, if the host name would fail it. Local; for several nodes.
+
+    By default Gloo listens at the address of the node's host name, which is the loopback on Debian
+    and Ubuntu. It also follows HPCTRAIN_HOST, unless that would move it to a slower interface.
+    """
+    interfaces = list_interfaces()
+    if _GLOO_ENV in os.environ or not interfaces:
+        return
+    route = find_interface_toward(rank0_address, interfaces) or interfaces[0]
+    default = find_interface_toward(socket.gethostname(), interfaces)
+    if default is None or (os.environ.get(HOST_ENV) and not 0 < route.mbit_s < default.mbit_s):
+        os.environ[_GLOO_ENV] = route.name
+
+
+def find_mpi_interfaces(
+    interfaces: Sequence[Interface], conf_files: Sequence[Path], *, is_open_mpi: bool
+) -> list[Interface]:
+    """Return the interfaces among which MPI chooses for TCP. Open MPI uses all of them."""
+    if not is_open_mpi:
+        listed = [name for env in _MPICH_ENVS for name in os.environ.get(env, "").split(",")]
+        return [each for each in interfaces if each.matches(listed)] or list(interfaces)
+    included, excluded = _read_open_mpi_lists(conf_files)
+    if included:
+        return [each for each in interfaces if each.matches(included.split(","))]
+    if excluded:
+        return [each for each in interfaces if not each.matches(excluded.split(","))]
+    dead_ends = find_dead_ends(interfaces)
+    return [each for each in interfaces if each not in dead_ends]
+
+
+def find_named_interfaces(interfaces: Sequence[Interface], conf_files: Sequence[Path]) -> list[str]:
+    """Return the names of the interfaces that any library has been told to use."""
+    included, _ = _read_open_mpi_lists(conf_files)
+    values = [os.environ.get(env, "") for env in (NETWORK_ENV, _GLOO_ENV, *_MPICH_ENVS)]
+    listed = ",".join([included, *values]).split(",")
+    return [interface.name for interface in interfaces if interface.matches(listed)]
+
+
+def describe_network(used: Sequence[Interface]) -> str:
+    """Describe the network between nodes in a few words, given MPI's interfaces for TCP."""
+    text = " and ".join(interface.describe() for interface in used) or "no interface"
+    if has_fast_fabric(os.environ):
+        return f"the fabric where MPI supports it, and otherwise {text}"
+    if len(used) > 1 and not os.environ.get(NETWORK_ENV):
+        fastest = max(used, key=lambda interface: interface.mbit_s)
+        is_known = any(interface.mbit_s < fastest.mbit_s for interface in used)
+        example = f"{fastest.name} selects the fastest" if is_known else "NAME selects one"
+        text += f"; {NETWORK_ENV}={example}"
+    return text
+
+
+def _read_open_mpi_lists(conf_files: Sequence[Path]) -> tuple[str, str]:
+    """Return the interfaces that Open MPI is told to include, and those to exclude."""
+    return (
+        read_mca_param("btl_tcp_if_include", os.environ, conf_files),
+        read_mca_param("btl_tcp_if_exclude", os.environ, conf_files),
+    )
