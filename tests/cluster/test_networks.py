@@ -19,7 +19,9 @@ from tests.cluster.untidy import untidy_site
 pytestmark = pytest.mark.timeout(600)
 TWO_NETWORKS = {"rate": "100mbit", "data_rate": "1gbit"}
 MPI_PORTS = {"OMPI_MCA_btl_tcp_port_min_v4": "20000", "OMPI_MCA_btl_tcp_port_range_v4": "100"}
-LAUNCHER_PORTS = {"PRTE_MCA_prte_dynamic_ipv4_ports": "20100-20200"}
+LAUNCHER_PORTS = {
+    f"PRTE_MCA_{part}_dynamic_ipv4_ports": "20100-20200" for part in ("prte", "oob_tcp")
+}
 LATE_SCRIPT = """
 import os, sys, time
 if sys.argv[1] == "mpi4py":
@@ -181,7 +183,8 @@ def test_a_blocked_port_of_the_probe_drops_no_node():
     with untidy_site(3, **TWO_NETWORKS) as site:
         # SLURM's daemons and MPI keep their ports, and srun is on the first node.
         site.set_firewall("tcp dport 32768-60999", "node3")
-        job, _ = site.submit(site.config(10**6, 64), "--min-nodes=2")
+        options = ["--min-nodes=2", "--env=SLURM_PMIX_DIRECT_CONN=false"]
+        job, _ = site.submit(site.config(10**6, 64), *options)
         site.await_text(job, r"step \d+/")
         site.sh("node2", "pkill -KILL -f 'hpctrain [t]rain'")
         log = site.await_text(job, r"attempt 2, .* ranks on")
