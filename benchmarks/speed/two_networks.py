@@ -63,7 +63,7 @@ def time_step(site: UntidySite, method: str, way: str) -> float:
     if options is None:
         return float(re.findall(r"median step (\d\.\d+)", output)[0])
     rows = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    ends_s = [row["wall_s"] for row in rows if row["kind"] == "step"]
+    ends_s = [row["time_s"] for row in rows if row["kind"] == "step"]
     return float(median(after - before for before, after in pairwise(ends_s)))
 
 

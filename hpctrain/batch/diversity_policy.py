@@ -30,7 +30,8 @@ one sample, and ours is B0. The model of the samples is that of McCandlish et al
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
@@ -49,15 +50,41 @@ _MIN_USEFUL_DIVERSITY = 0.25
 """The least B_S, relative to the initial batch size, for which the batch grows."""
 
 
-def permitted_batch_size(initial_batch: int, noise: NoiseEstimate, delta: float) -> int:
-    """Return the largest global batch size that the gradient diversity permits. Pure."""
-    return int((1.0 + delta) * initial_batch + delta * _choose_estimate(noise))
+def permitted_batch_size(initial_batch: int, noise: NoiseEstimate | float, delta: float) -> int:
+    """Return (1 + delta) B0 + delta B_S, where `noise` is B_S or an estimate of it. Pure."""
+    b_s = _choose_b_s(noise) if isinstance(noise, NoiseEstimate) else noise
+    return int((1.0 + delta) * initial_batch + delta * b_s)
 
 
-def _choose_estimate(noise: NoiseEstimate) -> float:
+def _choose_b_s(noise: NoiseEstimate) -> float:
     # A large B_S may stay too uncertain for a point estimate throughout a run, so use the lower
     # confidence bound, which keeps rising.
     return noise.b_s if noise.resolved else noise.low
+
+
+@dataclass(frozen=True)
+class DiversityRule:
+    """The formula with its three limits. Its methods are pure."""
+
+    initial_batch: int
+    """B0 of the run's first job. A script's `batch_global` changes with the world size."""
+    delta: float
+    limits_growth: ClassVar[bool] = True
+    """Names this rule in a checkpoint."""
+
+    def permit(self, b_s: float) -> int:
+        """Return the largest batch size that this gradient diversity permits."""
+        if b_s < _MIN_USEFUL_DIVERSITY * self.initial_batch:
+            return self.initial_batch
+        return permitted_batch_size(self.initial_batch, b_s, self.delta)
+
+    def approach(self, batch: int, permitted: int, noise: NoiseEstimate) -> int:
+        """Return the batch size that follows `batch`, on the way to the permitted one."""
+        if noise.resolved:
+            at_most = self.permit(noise.high)
+            if batch > _TOLERATED_EXCESS * at_most:
+                return at_most
+        return max(batch, min(permitted, math.ceil(_MAX_GROWTH * batch)))
 
 
 class DiversityPolicy(PeriodicBatchPolicy):
@@ -71,9 +98,7 @@ class DiversityPolicy(PeriodicBatchPolicy):
 
     def __init__(self, config: Diversity) -> None:
         super().__init__(config)
-        self._initial_batch = config.batch_global
-        """B0 of the run's first job. A script's `batch_global` changes with the world size."""
-        self._limits_growth = True
+        self._rule = DiversityRule(config.batch_global, config.delta)
 
     def choose_batch_size(self, seen: PolicyInputs) -> Decision:
         """Return a batch size that is closer to the permitted one, or else the current one."""
@@ -81,37 +106,29 @@ class DiversityPolicy(PeriodicBatchPolicy):
         if seen.noise is None:
             return self.keep_batch_size("the gradient diversity is not known yet", facts)
 
-        permitted = self._permit(_choose_estimate(seen.noise))
+        permitted = self._rule.permit(_choose_b_s(seen.noise))
+        batch = self._config.within(self._rule.approach(self.batch_size, permitted, seen.noise))
         reason = f"{format_noise_interval(seen.noise)}, which permits {permitted}"
-        batch = max(permitted, self.batch_size)
-        if self._limits_growth:
-            batch = min(batch, math.ceil(_MAX_GROWTH * self.batch_size))
-            most = self._permit(seen.noise.high) if seen.noise.resolved else batch
-            if self.batch_size > _TOLERATED_EXCESS * most:
-                batch = most
-        batch = self._config.within(batch)
         if batch == self.batch_size:
             return self.keep_batch_size(reason, facts)
 
         facts["action"] = "grow" if batch > self.batch_size else "shrink"
         return self.change_batch_size(batch, reason, facts)
 
-    def _permit(self, b_s: float) -> int:
-        """Return the largest batch size that this gradient diversity permits."""
-        initial = self._initial_batch
-        if self._limits_growth and b_s < _MIN_USEFUL_DIVERSITY * initial:
-            return initial
-        return int((1.0 + self._config.delta) * initial + self._config.delta * b_s)
-
     def state(self) -> State:
         """Return the current and the initial batch size, for a checkpoint."""
         state = super().state()
-        state.counters["initial"] = self._initial_batch
-        state.counters["limits_growth"] = self._limits_growth
+        state.counters["initial"] = self._rule.initial_batch
+        state.counters["limits_growth"] = self._rule.limits_growth
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the current and the initial batch size from a checkpoint."""
         super().load_state(state)
-        self._initial_batch = int(state.counters.get("initial") or self._initial_batch)
-        self._limits_growth = read_kept_settings(state.counters).limits_batch_growth
+        # A run of an earlier release keeps its rule, whose module imports this one.
+        from hpctrain.compat.unlimited_batch_growth import UnlimitedGrowthRule
+
+        is_current = read_kept_settings(state.counters).limits_batch_growth
+        rule = DiversityRule if is_current else UnlimitedGrowthRule
+        initial_batch = int(state.counters.get("initial") or self._rule.initial_batch)
+        self._rule = rule(initial_batch, self._config.delta)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unicodedata import is_normalized
 
-from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.size_limited_read import read_json_object
 
 RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
 """Maps a (section, key) of release 0.1.0 to its current key and to its renamed values."""
@@ -88,8 +87,5 @@ def drop_legacy_config_defaults(path: Path, text: str, tree: dict[str, Any]) -> 
 
 def _was_written_by_release(path: Path, release: str) -> bool:
     """Return True if the given hpctrain release wrote a file, going by the env.json beside it."""
-    try:
-        environment = json.loads(read_with_size_limit(path.with_name("env.json")))
-        return bool(environment["versions"]["hpctrain"] == release)
-    except (OSError, ValueError, KeyError, TypeError):
-        return False
+    versions = read_json_object(path.with_name("env.json")).get("versions")
+    return isinstance(versions, dict) and versions.get("hpctrain") == release

@@ -27,7 +27,7 @@ from hpctrain.errors import warn_user
 from hpctrain.host.compile_caches import (
     CACHE_DIR_ENV,
     ThisNode,
-    call_with_timeout,
+    access_cache_folder,
     lasting_cache_dir,
     node_cache_dir,
 )
@@ -90,7 +90,7 @@ class KernelFolder:
         if self._hangs:
             return None
         try:
-            return call_with_timeout(lambda: operation(self._create()))
+            return access_cache_folder(lambda: operation(self._create()))
         except OSError as error:
             self._hangs = isinstance(error, TimeoutError)
             self.problem = ": ".join(str(part) for part in (error.filename, error.strerror) if part)

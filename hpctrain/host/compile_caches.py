@@ -9,9 +9,7 @@ import errno
 import os
 import stat
 import tempfile
-import threading
 from collections.abc import Callable, Mapping, MutableMapping
-from concurrent import futures
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -19,6 +17,7 @@ from typing import TypeVar
 from hpctrain.errors import warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.host.private_tmpdir import make_private_dir
+from hpctrain.host.timed_call import call_with_timeout
 
 _Result = TypeVar("_Result")
 
@@ -81,7 +80,7 @@ def private_cache_dir(environ: Mapping[str, str]) -> Path:
     """
     if chosen := environ.get(CACHE_DIR_ENV):
         try:
-            return call_with_timeout(lambda: _make_chosen_dir(chosen))
+            return access_cache_folder(lambda: _make_chosen_dir(chosen))
         except OSError as error:
             if detect_launcher_from_env(environ).rank == 0:
                 warn_user(
@@ -119,25 +118,9 @@ def lasting_cache_dir(environ: Mapping[str, str]) -> Path:
     return Path(home, ".cache", "hpctrain")
 
 
-def call_with_timeout(access: Callable[[], _Result]) -> _Result:
-    """Return the result of a function that accesses a file system, which may hang.
-
-    Raises:
-        TimeoutError: It has not returned in time. Its thread is left behind.
-    """
-    result: futures.Future[_Result] = futures.Future()
-
-    def run() -> None:
-        try:
-            result.set_result(access())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, name="cache-access", daemon=True).start()
-    if not futures.wait([result], FOLDER_TIMEOUT_S).done:
-        reason = f"its file system has not answered for {FOLDER_TIMEOUT_S:g} s"
-        raise TimeoutError(errno.ETIMEDOUT, reason)
-    return result.result()
+def access_cache_folder(access: Callable[[], _Result]) -> _Result:
+    """Return the result of `access`, or raise TimeoutError if the folder's file system hangs."""
+    return call_with_timeout(access, FOLDER_TIMEOUT_S)
 
 
 def _make_chosen_dir(chosen: str) -> Path:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.metadata
-import json
 import os
 import platform
 import subprocess
@@ -14,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import hpctrain
-from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import get_job_id
 from hpctrain.transport.topology import Topology
 
@@ -61,10 +60,7 @@ def collect_environment_info(topology: Topology, facts: Mapping[str, Any]) -> di
 
 def read_dataset_description(path: Path) -> Any:
     """Return the description of the training data files recorded in an env.json, or None."""
-    try:
-        return json.loads(read_with_size_limit(path))["data"]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return None
+    return read_json_object(path).get("data")
 
 
 def get_package_versions() -> dict[str, str | None]:

@@ -5,11 +5,12 @@ The limits are listed in docs/reference/support-matrix.md.
 
 from __future__ import annotations
 
+import json
 import os
 import stat
 from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from hpctrain.errors import DataError
 from hpctrain.units import format_memory
@@ -64,6 +65,15 @@ def check_line_length(file: BinaryIO, n_bytes: int) -> None:
             f"{file.name}: a line is longer than {format_memory(MAX_JSON_BYTES)}, the limit, so "
             "the file is damaged; delete that line or the file"
         )
+
+
+def read_json_object(path: Path) -> dict[str, Any]:
+    """Return the object in a file such as env.json, or {} if it is missing or damaged."""
+    try:
+        value = json.loads(read_with_size_limit(path))
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
 
 
 def read_with_size_limit(

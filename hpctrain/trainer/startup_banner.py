@@ -116,7 +116,9 @@ def format_startup_summary(
         f"batch     {format_batch_split(run.batch.batch_global, comm.size)}{policy}",
     ]
     if ctx.replicas.replica_comm.size > 1:
-        lines.append(f"exchange  {run.exchange.kind}, {ctx.exchange.algorithm}")
+        first, *others = ctx.exchange.algorithm.split("; ")
+        lines.append(f"exchange  {run.exchange.kind}, {first}")
+        lines += [f"          {part}" for part in others]
     else:
         lines.append("exchange  nothing to exchange: one rank per replica")
     if modes := describe_modes(ctx.flat.module):

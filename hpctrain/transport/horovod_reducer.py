@@ -375,8 +375,8 @@ def _describe_algorithm(comm: Communicator, ranks: _Ranks) -> str:
     if ranks in _HorovodState.sets:
         description += f", in a process set of {comm.size} ranks"
     elif comm.size < _world_comm().size:
-        description += f", in a Horovod of {comm.size} ranks"
-    description += ", on demand" if _HorovodState.on_demand else ", polling"
+        description += f", started on {comm.size} ranks"
+    description += ", waking on demand" if _HorovodState.on_demand else ", polling"
 
     fusion_bytes = os.environ.get(_FUSION_ENV, "0")
     if fusion_bytes != "0":

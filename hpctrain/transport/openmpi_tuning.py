@@ -208,10 +208,8 @@ def choose_mca_params(
     if uses_han:  # by default, `han` keeps all-reduces between nodes away from `tuned`
         files["OMPI_MCA_coll_han_dynamic_rules_filename"] = coll_han_rules_file(always=always)
         variables["OMPI_MCA_coll_han_use_dynamic_file_rules"] = "1"
-    threshold = RING_DESCRIPTION
-    if not always:
-        threshold += f" and at least {_MIN_PIECE_BYTES >> 10} KiB per rank"
-    return OpenMpiTuning(files, variables, f"{threshold}, library default below ({title} tuned)")
+    piece = "" if always else f" and {_MIN_PIECE_BYTES >> 10} KiB per rank"
+    return OpenMpiTuning(files, variables, f"{RING_DESCRIPTION}{piece} ({title} tuned)")
 
 
 def _describe_site_collectives(environ: Mapping[str, str], conf_files: Sequence[Path]) -> str:

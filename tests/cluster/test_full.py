@@ -65,7 +65,7 @@ def test_five_commands_lead_to_a_job_with_all_four_methods(
     assert "caution" not in log
     for text in (
         "8 ranks on 4 nodes (2+2+2+2)",
-        "in a Horovod of 2 ranks",
+        "started on 2 ranks",
         GROUPS,
         "topk, gather of",
         "gradient diversity",

@@ -247,10 +247,12 @@ def test_other_libraries_take_the_fast_network_and_name_a_firewall(mpi):
         site.finish(job)
         assert_gradients_took_the_fast_network(site)
 
-        site.set_firewall("tcp dport 1024-65535", "node2")
-        job, _ = site.submit(site.config(), "--max-failures=0")
-        log = site.await_text(job, "attempt 1 ended|continues|complete")
-        assert "firewall" in log
+        site.set_firewall("tcp dport 21000-21100")
+        ports = ["MPIR_CVAR_CH3_PORT_RANGE=21000:21100", "FI_TCP_PORT_LOW_RANGE=21000"]
+        ports.append("FI_TCP_PORT_HIGH_RANGE=21100")
+        options = ["--max-failures=0", *(f"--env={text}" for text in ports)]
+        job, _ = site.submit(site.config(), *options)
+        assert "the nodes cannot reach each other" in site.await_text(job, "attempt 1 ended")
 
 
 def test_a_pbs_job_takes_the_fast_network_and_names_a_firewall():

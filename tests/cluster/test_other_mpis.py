@@ -149,7 +149,7 @@ def assert_library(run: Path, mpi: str) -> None:
 def assert_identical(run: Path, uninterrupted: Path, log: str) -> None:
     """Assert that all methods ran in each of three attempts, which changed no bit."""
     assert (status(run)["state"], status(run)["attempt"]) == ("complete", 3), log
-    for text in ("8 ranks on 4 nodes", "in a Horovod of 2 ranks", "slice leaders in groups of 2+2"):
+    for text in ("8 ranks on 4 nodes", "started on 2 ranks", "slice leaders in groups of 2+2"):
         assert log.count(text) >= 3, log
     for attempt in (1, 2, 3):
         assert min(activity(run, attempt).values()) > 0, activity(run, attempt)

@@ -198,7 +198,7 @@ def test_stalled_rank_is_named_and_ends_the_job(jobs):
         assert "rank 1" in text, text
         assert "ranks 0, 2" in text or "rank(s) 0, 2" in text or "ranks [0, 2]" in text, text
         assert "body." in text, "the bucket's tensors are named"
-    assert why_no_horovod() or ", on demand" in stalled[-1].text()
+    assert why_no_horovod() or "waking on demand" in stalled[-1].text()
 
 
 def test_hung_data_loading_ends_the_job_but_slow_loading_does_not(jobs):

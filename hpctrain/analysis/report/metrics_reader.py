@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import multiprocessing
 import os
-import threading
 from array import array
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.host.exit_handlers import exit_with_parent
 from hpctrain.runs.metrics.jsonl import Line, parse_json_line
 from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
 from hpctrain.runs.size_limited_read import read_lines
@@ -93,18 +93,7 @@ def read_metrics_file(path: Path) -> ParsedMetrics:
 def make_process_pool(count: int) -> ProcessPoolExecutor:
     """Return a pool of spawned processes that exit whenever this process does."""
     context = multiprocessing.get_context("spawn")
-    return ProcessPoolExecutor(count, mp_context=context, initializer=_exit_with_parent)
-
-
-def _exit_with_parent() -> None:
-    parent = multiprocessing.parent_process()
-    assert parent
-
-    def wait() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=wait, daemon=True).start()
+    return ProcessPoolExecutor(count, mp_context=context, initializer=exit_with_parent)
 
 
 def float_or_nan(value: object) -> float:

@@ -294,10 +294,8 @@ class LoopExchange:
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self.exchange.adam_rule is not None
-            if self.exchange.adam_rule and not self._finds_tables:
-                self.exchange.adam_rule.table_finder = None
-            if self.exchange.adam_rule and (finder := self.exchange.adam_rule.table_finder):
-                finder.finds_rare_inputs = self._finds_rare_inputs
+            if rule := self.exchange.adam_rule:
+                rule.keep_table_finder(self._finds_tables, self._finds_rare_inputs)
             self._checks_momentum = self._is_first_rank
             self._prints_at_update = self._is_first_rank and bool(self._node_defaults.chosen)
             decay = describe_coupled_decay(self.exchange, self._update_hooks.given)

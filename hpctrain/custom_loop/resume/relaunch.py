@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 import zlib
 from functools import cache
@@ -13,7 +12,7 @@ from hpctrain.custom_loop.resume.script_completion import has_script_finished
 from hpctrain.errors import warn_user
 from hpctrain.runs.environment_info import ARGV
 from hpctrain.runs.run_folder import RunFolder
-from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import read_status
 from hpctrain.transport.communicator import Communicator
 
@@ -90,12 +89,12 @@ def script_checksum() -> int | None:
 
 def _read_command_and_checksum(folder: RunFolder, step: int) -> tuple[list[str] | None, int | None]:
     """Return the last command that trained and the last script's checksum; None if unknown."""
+    environment = read_json_object(folder.env_json_path)
     try:
-        environment = json.loads(read_with_size_limit(folder.env_json_path))
         earlier = environment.get("completed_by", {})
         # A relaunch that trained nothing has kept the earlier command under "completed_by".
         last_training = earlier if earlier.get("step") == step else environment
         command = last_training["command"]
         return list(command), environment.get("script_checksum")
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except (KeyError, TypeError, AttributeError):
         return None, None

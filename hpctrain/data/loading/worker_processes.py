@@ -7,17 +7,15 @@ number of workers or on a resume.
 
 from __future__ import annotations
 
-import os
 import queue
 import signal
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from multiprocessing import forkserver, parent_process, resource_tracker
+from multiprocessing import forkserver, resource_tracker
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
 from multiprocessing.util import Finalize
@@ -33,6 +31,7 @@ from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.loading.worker_signals import STOP_SIGNALS, stop_signals_blocked
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import DataError, DataWorkerLostError
+from hpctrain.host.exit_handlers import exit_with_parent
 from hpctrain.host.worker_sockets import check_tmpdir_path_length
 
 _JOIN_TIMEOUT_S = 5.0
@@ -136,7 +135,7 @@ def _worker_loop(
     for signum in STOP_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-    threading.Thread(target=_exit_with_parent, daemon=True).start()
+    exit_with_parent()
     torch.set_num_threads(1)
     # Make torch.utils.data.get_worker_info() work. default_collate checks it, and then collates
     # directly into shared memory.
@@ -152,14 +151,6 @@ def _worker_loop(
                 connection.send(_read_with_seeds(read, split, rows, epoch, seed))
             except Exception as error:
                 connection.send(_WorkerError(_make_error_picklable(error), traceback.format_exc()))
-
-
-def _exit_with_parent() -> None:
-    """End this data-loading process as soon as its parent ends, even during a slow read."""
-    rank = parent_process()
-    assert rank is not None
-    rank.join()
-    os._exit(1)
 
 
 def _read_with_seeds(read: BatchReader, split: Any, rows: list[int], epoch: int, seed: int) -> Any:

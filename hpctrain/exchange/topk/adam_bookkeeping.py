@@ -154,10 +154,7 @@ class AdamBookkeeping:
         if rule is None:
             return
         kept = read_kept_settings(state.counters)
-        if not kept.finds_tables:
-            rule.table_finder = None
-        elif rule.table_finder:
-            rule.table_finder.finds_rare_inputs = kept.finds_rare_inputs
+        rule.keep_table_finder(kept.finds_tables, kept.finds_rare_inputs)
         if is_table := state.tensors.get("is_table"):
             kinds = enumerate(is_table.tensor.int().tolist())
             rule.tables = {position: kind for position, kind in kinds if kind}

@@ -25,6 +25,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from hpctrain.compat.zero_row_finder import ZeroRowFinder
 from hpctrain.compress.kernel_threads import map_over_items
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.selection_weights import SelectionWeights
@@ -122,6 +123,13 @@ class AdamRule:
         self.table_finder: LookupTableFinder | None = LookupTableFinder(flat, positions)
         self.loss_scale = 1.0
         self.set_squares(torch.zeros_like(self._factors_F))
+
+    def keep_table_finder(self, finds_tables: bool, finds_rare_inputs: bool) -> None:
+        """Find lookup tables as the release did with which a resumed run began."""
+        if not finds_tables:
+            self.table_finder = None
+        elif self.table_finder and not finds_rare_inputs:
+            self.table_finder = ZeroRowFinder(self.table_finder.flat, self.table_finder.positions)
 
     def weights(self, start: int, stop: int) -> SelectionWeights:
         """Return the selection's weights for the elements [start, stop) of the flat vector."""

@@ -34,10 +34,12 @@ _CLEAR_DIFFERENCE = 1e-2
 class LookupTableFinder:
     """Looks for untouched rows and columns in the gradients of the parameters `positions`."""
 
+    finds_rare_inputs = True
+    """Names this finder in a checkpoint."""
+
     def __init__(self, flat: FlatModel, positions: Sequence[int]) -> None:
-        self.finds_rare_inputs = True
-        """False if only rows count, and only those whose gradient is zero."""
-        self._flat = flat
+        self.positions = positions
+        self.flat = flat
         # The zero rows of a linear layer belong to inactive units.
         layers = (module for module in flat.module.modules() if isinstance(module, nn.Linear))
         linear = {parameter for layer in layers for parameter in layer.parameters()}
@@ -61,27 +63,21 @@ class LookupTableFinder:
                 continue
             gradient_N = borrowed.get(position)
             if gradient_N is None:
-                region = self._flat.slices[position]
-                ((_, gradient_N),) = self._flat.gradient_parts(region.start, region.stop)
-            gradient_RC = gradient_N.view(self._flat.shapes[position][0], -1)
+                region = self.flat.slices[position]
+                ((_, gradient_N),) = self.flat.gradient_parts(region.start, region.stop)
+            gradient_RC = gradient_N.view(self.flat.shapes[position][0], -1)
             axis = 1 if kind == ROWS else 0
             norms_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
             self._norms[position, kind] = norms_L
 
     def find(self, comm: Communicator, known: Mapping[int, int]) -> dict[int, int]:
         """Return `ROWS` or `COLUMNS` for each table, given those `known` before. Collective."""
-        keys = [key for key in self._norms if self.finds_rare_inputs or key[1] == ROWS]
+        keys = self._list_candidates()
         if not keys:
             return {}
         own_F = torch.cat([self._norms[key].float() for key in keys]).cpu().numpy()
-        first_F = own_F.copy()
-        if self.finds_rare_inputs:
-            comm.broadcast(first_F, 0)
         cuts = np.cumsum([len(self._norms[key]) for key in keys])[:-1]
-        parts = zip(keys, np.split(own_F, cuts), np.split(first_F, cuts), strict=True)
-        shares_M = np.array([_find_untouched_share(own, first) for _, own, first in parts])
-        if self.finds_rare_inputs and comm.rank == 0 and comm.size > 1:
-            shares_M[shares_M == 0] = 1  # it cannot see a penalty, and so has no vote
+        shares_M = self._measure_shares(comm, np.split(own_F, cuts))
         has_gradient_M = shares_M < 1
         sums_2M = np.stack([shares_M * has_gradient_M, has_gradient_M])
         comm.allreduce(sums_2M.reshape(-1))
@@ -94,8 +90,21 @@ class LookupTableFinder:
                 tables[position] = kind
         return tables
 
+    def _list_candidates(self) -> list[tuple[int, int]]:
+        return list(self._norms)
 
-def _find_untouched_share(own_L: np.ndarray, first_L: np.ndarray) -> float:
+    def _measure_shares(self, comm: Communicator, norms: list[np.ndarray]) -> np.ndarray:
+        """Return each candidate's share of untouched inputs on this rank. Collective."""
+        first_F = np.concatenate(norms)
+        comm.broadcast(first_F, 0)
+        cuts = np.cumsum([len(norms_L) for norms_L in norms])[:-1]
+        shares_M = np.array(list(map(find_untouched_share, norms, np.split(first_F, cuts))))
+        if comm.rank == 0 and comm.size > 1:
+            shares_M[shares_M == 0] = 1  # it cannot see a penalty, and so has no vote
+        return shares_M
+
+
+def find_untouched_share(own_L: np.ndarray, first_L: np.ndarray) -> float:
     """Return the share of a rank's norms that are zero, or that match those of rank 0."""
     if not np.isfinite(own_L).all():  # a gradient that has overflowed counts as none
         return 1.0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import sys
@@ -17,7 +16,7 @@ from hpctrain.errors import warn_user
 from hpctrain.runs.frozen.archive import FROZEN_CODE_ENV, ArchiveError, FrozenCode
 from hpctrain.runs.frozen.config_files import read_checksum
 from hpctrain.runs.frozen.import_hooks import get_active_code
-from hpctrain.runs.size_limited_read import read_with_size_limit
+from hpctrain.runs.size_limited_read import read_json_object, read_with_size_limit
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +35,7 @@ def record_code_and_packages(folder: Path, attempt: int) -> dict[str, Any]:
 
     Call it before the previous attempt's env.json is replaced. Rank 0 only.
     """
-    earlier = _read_environment(folder)
+    earlier = read_json_object(folder / "env.json")
     packages = list_packages()
     changes = [
         f"{name} {old} -> {packages.get(name, 'removed')} (attempt {attempt})"
@@ -73,7 +72,7 @@ def read_code_status(folder: Path) -> dict[str, Any]:
     `changed_files` compares the archive with the files as they are now. It is None if there is no
     archive that this user can read.
     """
-    environment = _read_environment(folder)
+    environment = read_json_object(folder / "env.json")
     record = _get_entry(environment, "code", dict)
     changed_files = None
     changed_configs = set(map(str, _get_entry(record, "changed_configs", list)))
@@ -216,13 +215,6 @@ def _format_rows(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
 def _join_names(names: Sequence[object]) -> str:
     rest = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
     return ", ".join(map(str, names[:_MAX_NAMES])) + rest
-
-
-def _read_environment(folder: Path) -> object:
-    try:
-        return json.loads(read_with_size_limit(folder / "env.json"))
-    except (OSError, ValueError, RecursionError):
-        return None
 
 
 def _get_entry(table: object, key: str, kind: type) -> Any:

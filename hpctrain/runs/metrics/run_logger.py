@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from hpctrain.batch.policy import Decision
 from hpctrain.clock import IntervalTrigger, TrainingProgress
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
+from hpctrain.host.timed_call import try_with_timeout
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, get_errno, write_error_class
 from hpctrain.runs.checkpoint.checkpointer import CheckpointSaveResult
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
@@ -392,9 +393,7 @@ class RunLogger:
                 self._run_folder.record_abort(self._rank, exit_code)
         elif not self._ended:
             self.log_exit(clock, exit_code)
-            thread = threading.Thread(target=self._flush_pending_writes, daemon=True)
-            thread.start()
-            thread.join(_ABORT_FLUSH_TIMEOUT_S)
+            try_with_timeout(self._flush_pending_writes, _ABORT_FLUSH_TIMEOUT_S)
 
     def flush(self) -> None:
         """Block until all logs are on disk, and check that the output folder is still locked.

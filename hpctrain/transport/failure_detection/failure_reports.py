@@ -11,7 +11,6 @@ import json
 import os
 import socket
 import sys
-import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ from typing import TextIO
 
 from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
 from hpctrain.host import exit_handlers
+from hpctrain.host.timed_call import try_with_timeout
 from hpctrain.transport.failure_detection.failed_nodes import record_own_node
 from hpctrain.transport.failure_detection.failure_kinds import (
     FailureKind,
@@ -122,13 +122,13 @@ def report_failure(error: BaseException) -> None:
     _progress.has_failed = True
     kind = classify_failure(error)
     if kind != "lost":
-        _call_with_timeout(lambda: _report_exception(error, kind), _WRITE_TIMEOUT_S)
+        try_with_timeout(lambda: _report_exception(error, kind), _WRITE_TIMEOUT_S)
 
 
 def report_stall(text: str, kind: FailureKind = "lost") -> None:
     """Tell the job script, if there is one, that all ranks have stalled."""
     report = FailureReport(kind, EXIT_PROCESS_LOST, socket.gethostname(), origin=text)
-    _call_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
+    try_with_timeout(lambda: _write_report(report), _WRITE_TIMEOUT_S)
 
 
 @contextmanager
@@ -193,7 +193,7 @@ def wait_unless_rank_was_killed(timeout_s: float) -> None:
         while time.monotonic() < deadline_s and not os.path.exists(Path(folder, _KILLED_FILE)):
             time.sleep(_POLL_S)
 
-    _call_with_timeout(poll, timeout_s)
+    try_with_timeout(poll, timeout_s)
 
 
 def read_reports(folder: Path) -> list[FailureReport]:
@@ -227,17 +227,6 @@ def _read_first_crashes(folder: Path) -> list[FailureReport]:
                 FailureReport("crash", exit_code=0, host=host, origin=origin, traceback=stacks)
             )
     return reports
-
-
-def _call_with_timeout(access: Callable[[], None], timeout_s: float) -> None:
-    # The file system may be what has failed, and the rank must end even if it hangs.
-    thread = threading.Thread(target=access, daemon=True)
-    try:
-        thread.start()
-    except RuntimeError:  # Python 3.12 starts no thread during its exit
-        access()
-    else:
-        thread.join(timeout_s)
 
 
 def _report_exception(error: BaseException, kind: FailureKind) -> None:

@@ -77,7 +77,7 @@ everyone = make_horovod_reducer(world, names=["a"])
 assert "(Horovod runs on fewer ranks)" in everyone.algorithm
 everyone.close()
 if node:
-    assert "in a Horovod of 2 ranks" in node.algorithm
+    assert "started on 2 ranks" in node.algorithm
     node.close()
 for labels, totals in (((0, 0, 1), (1, 1, 2)), ((0, 1, 1), (0, 3, 3)), ((0, 0, 0), (3, 3, 3))):
     add_process_sets(world, labels, 60.0)

@@ -57,7 +57,7 @@ def test_open_mpi_4_and_5_get_allreduce_rules_files() -> None:
     four = choose_mca_params(OPEN_MPI_4, {}, [])
     assert list(four.files) == ["OMPI_MCA_coll_tuned_dynamic_rules_filename"]
     assert four.variables == {"OMPI_MCA_coll_tuned_use_dynamic_rules": "1"} | EAGER
-    assert "ring from 1 MiB on and at least 64 KiB per rank" in four.description
+    assert "ring from 1 MiB on and 64 KiB per rank" in four.description
     assert "Open MPI 4.1" in four.description
     five = choose_mca_params(OPEN_MPI_5, {}, [])
     assert "OMPI_MCA_coll_han_dynamic_rules_filename" in five.files
