@@ -65,8 +65,10 @@ def run(
     from hpctrain.control.stop_request import block_sigusr1_until_import
     from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, START_FOLDER_VAR, WALLTIME_VAR
     from hpctrain.host.compile_caches import use_private_compile_caches
+    from hpctrain.host.launcher_env import is_single_node
     from hpctrain.launch.own_checkpoints.options import parse_own_checkpoints
     from hpctrain.runs.frozen.import_hooks import add_startup_hook
+    from hpctrain.transport.network_choice import export_gloo_interface
     from hpctrain.units import parse_duration_option
 
     argv = list(program or ())
@@ -94,8 +96,9 @@ def run(
     os.environ["HPCTRAIN_REPORT_START"] = "1"
     add_startup_hook()
     use_private_compile_caches()
-    if os.environ.get("HPCTRAIN_NETWORK"):  # the script may start MPI or Gloo by itself
-        _export_selected_network()
+    # A script may start Gloo without --ddp, from the scheduler's variables.
+    if not is_single_node():
+        export_gloo_interface()
     if own and out:
         from hpctrain.launch.own_checkpoints.coordinator import SupervisedAttempt
         from hpctrain.runs.run_folder import RunFolder
@@ -114,15 +117,6 @@ def run(
         raise UsageError(f"{argv[0]}: cannot be started: {error.strerror}") from None
 
 
-def _export_selected_network() -> None:
-    from hpctrain.host.launcher_env import is_single_node
-    from hpctrain.transport.network_choice import export_selected_network
-    from hpctrain.transport.openmpi_tuning import find_likely_mca_param_files
-
-    if not is_single_node():
-        export_selected_network(find_likely_mca_param_files())
-
-
 def _meet_ranks(folder: Path) -> dict[str, str]:
     """Return the environment variables that torch.distributed reads. Collective."""
     from hpctrain.host.launcher_env import detect_launcher_from_env, detect_torch_launcher
@@ -139,12 +133,12 @@ def _meet_ranks(folder: Path) -> dict[str, str]:
 
 
 def _export_torchrun_env(env: dict[str, str]) -> None:
+    from hpctrain.transport.network_choice import export_gloo_interface
+
     if env["RANK"] == "0" and (overwritten := [name for name in env if name in os.environ]):
         print_to_stderr(f"--ddp overwrites {', '.join(overwritten)}")
     os.environ.update(env)
     if env["GROUP_WORLD_SIZE"] != "1":
-        from hpctrain.transport.network_choice import export_gloo_interface
-
         export_gloo_interface(env["MASTER_ADDR"])
     if os.environ.get("CUDA_VISIBLE_DEVICES") == "" or not any(map(glob, _ACCELERATOR_FILES)):
         # Without this variable, Accelerate creates no process group on CPUs.

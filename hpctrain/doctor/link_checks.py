@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict
 
 from hpctrain.doctor.check_result import Finding
-from hpctrain.host.interfaces import find_interface_toward, format_speed
+from hpctrain.host.interfaces import format_speed, has_useless_host_name
 from hpctrain.transport import link_probe
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.link_probe import ProbedNode, format_hosts
@@ -43,10 +42,8 @@ def check_links(comm: Communicator, used: Sequence[str]) -> list[Finding]:
             successors = link_probe.list_ring_peers(leaders.index(comm.rank), len(nodes))
             own.links = link_probe.probe_links(own, {n: nodes[n] for n in successors})
         nodes = gather(own)
-    has_name = comm.allgather_json(
-        bool(own and find_interface_toward(socket.gethostname(), own.interfaces))
-    )
-    misnamed = [position for position, rank in enumerate(leaders) if not has_name[rank]]
+    is_misnamed = comm.allgather_json(bool(own) and has_useless_host_name())
+    misnamed = [position for position, rank in enumerate(leaders) if is_misnamed[rank]]
     return list(judge_links(nodes, used, misnamed))
 
 

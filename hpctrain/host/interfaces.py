@@ -17,6 +17,7 @@ _SIOCGIFFLAGS = 0x8913
 _SIOCGIFADDR = 0x8915
 _SIOCGIFNETMASK = 0x891B
 _IFF_RUNNING = 0x40
+_MAX_USB_MBIT_S = 10_000
 _VIRTUAL_PORTS = ("veth", "vnet", "tap", "virbr")
 """Name prefixes of the ports that containers and virtual machines have on their host's bridge."""
 
@@ -99,20 +100,31 @@ def find_dead_ends(interfaces: Sequence[Interface]) -> list[Interface]:
     ordinary = [interface for interface in linked if not interface.matches(["169.254.0.0/16"])]
     if not ordinary:
         return []
-    best_mbit_s = max(interface.mbit_s for interface in ordinary)
-    cables = [interface for interface in linked if interface.mbit_s > best_mbit_s > 0]
+    best_mbit_s = max(interface.mbit_s for interface in ordinary) or _MAX_USB_MBIT_S
+    cables = [interface for interface in linked if interface.mbit_s > best_mbit_s]
     return [interface for interface in interfaces if interface not in ordinary + cables]
 
 
 def find_interface_toward(host: str, interfaces: Sequence[Interface]) -> Interface | None:
-    """Return the interface that leads to a host; None for the loopback or an unknown host."""
+    """Return the interface that leads to a host, or None if that is none of the listed ones."""
     with suppress(OSError):
         for family, kind, _, _, target in socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM):
             with suppress(OSError), socket.socket(family, kind) as sock:
                 sock.connect(target)  # for UDP, this only looks up the route
                 source = sock.getsockname()[0]
-                return next((each for each in interfaces if each.address == source), None)
+                for interface in interfaces:
+                    if interface.address == source:
+                        return interface
     return None
+
+
+def has_useless_host_name() -> bool:
+    """Return True if this node's name leads to the loopback, as on Debian, or to no address."""
+    try:
+        *_, first = socket.getaddrinfo(socket.gethostname(), 1, type=socket.SOCK_STREAM)[0]
+    except OSError:
+        return True
+    return ipaddress.ip_address(first[0]).is_loopback
 
 
 def _read_ipv4_addresses(names: Iterable[str]) -> dict[str, str]:

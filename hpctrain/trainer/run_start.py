@@ -28,6 +28,7 @@ from hpctrain.runs.progress_display import ProgressDisplay
 from hpctrain.runs.resume_warnings import add_resume_warning
 from hpctrain.runs.status import read_status
 from hpctrain.runs.terminal_output import choose_progress_display, find_terminal, make_console
+from hpctrain.state import State
 from hpctrain.trainer.startup_banner import format_startup_summary
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
@@ -49,7 +50,11 @@ def open_progress_display(ctx: TrainingContext) -> ProgressDisplay:
 
 
 def log_run_start(
-    trainer: Trainer, loaded: LoadedConfig, facts: dict[str, str], cores: CpuAffinity
+    trainer: Trainer,
+    loaded: LoadedConfig,
+    facts: dict[str, str],
+    cores: CpuAffinity,
+    state: dict[str, State] | None = None,
 ) -> None:
     """Start logging, print the startup summary, and save the configuration and environment.
 
@@ -63,6 +68,7 @@ def log_run_start(
         loaded: The configuration and its source.
         facts: The transport's versions and settings, for env.json.
         cores: The CPU cores of this node.
+        state: The trainer's `state_dict()`, if the caller has one already.
 
     Raises:
         UsageError: Nothing is left to train, and the run was trained with other settings.
@@ -90,7 +96,7 @@ def log_run_start(
     )
     logger = run_manager.logger
     logger.name_terms = ctx.loss_terms.name_means
-    size = extrapolate_size(trainer.state_dict(), ctx.comm.size)
+    size = extrapolate_size(state or trainer.state_dict(), ctx.comm.size)
     logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:
         logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])

@@ -171,17 +171,19 @@ def build_or_resume_trainer(
             lambda: exchange.awaited_bucket_index,
             asynchronous=run.is_asynchronous,
         )
-        _resume_from_checkpoint(trainer, keeper)
+        # Top-k copies its residuals into every such state, so the start takes as few as it can.
+        state = _resume_from_checkpoint(trainer, keeper)
         clock = ctx.clock
         watchdog.training_step = lambda: clock.step
         flat.train()
         ctx.warnings += list_startup_warnings(ctx)
         if comm.rank == 0:
-            log_run_start(trainer, loaded, world.facts(), cores)
+            log_run_start(trainer, loaded, world.facts(), cores, state)
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
-            run_manager.preallocate_host_buffers(trainer.state_dict())
+            run_manager.preallocate_host_buffers(state)
+        del state
         try:
             yield trainer
         except BaseException as error:
@@ -263,21 +265,28 @@ def build_run_manager(
     return loaded, run_manager
 
 
-def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> None:
-    """Seed each rank, and restore the run folder's checkpoint if there is one. Collective."""
+def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> dict[str, State]:
+    """Seed each rank, restore the run folder's checkpoint if any, and return the trainer's state.
+
+    Collective.
+    """
     ctx = trainer.ctx
     run_manager = trainer.ctx.run_manager
     rng = trainer.ctx.rng
     rng.seed_per_rank(samples=0)
+    state = trainer.state_dict()
     if run_manager.claimed_run:
         checked = ("model", "average", "optimiser")
         run_manager.reject_non_finite_checkpoints(
-            trainer.state_dict(), checked, may_recover=ctx.sync_rules.recovers_non_finite_params
+            state, checked, may_recover=ctx.sync_rules.recovers_non_finite_params
         )
     if checkpoint := run_manager.resume_checkpoint:
         lazy = ("model", "optimiser", "average")
         kept = keeper.kept if keeper else None
-        trainer.load_state_dict(run_manager.load_checkpoint(trainer.state_dict(), lazy, kept))
+        saved = run_manager.load_checkpoint(state, lazy, kept)
+        del state
+        trainer.load_state_dict(saved)
+        del saved
         if keeper:
             keeper.release()
         if checkpoint.size != ctx.comm.size:  # the saved RNG states belong to other ranks
@@ -285,6 +294,8 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> No
         assert run_manager.claimed_run
         folder = run_manager.claimed_run.folder
         trainer.evaluator.early_stopping.restore_from_files(folder, ctx.clock.step, ctx.comm)
+        return trainer.state_dict()
+    return state
 
 
 def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> DataSets:

@@ -6,6 +6,7 @@ reported. A faulty node thus fails with four peers, whereas its neighbors still 
 
 from __future__ import annotations
 
+import errno
 import socket
 import threading
 import time
@@ -34,8 +35,10 @@ class Link:
     interface: str
     peer: int
     """The other node's position in the ring."""
-    outcome: Literal["ok", "unreachable", "mtu"]
-    """With "mtu", small messages have arrived and large ones have not."""
+    outcome: Literal["ok", "unreachable", "blocked", "mtu"]
+    """An "unreachable" peer has no route or is absent, whereas a "blocked" one may have a firewall.
+    With "mtu", small messages have arrived and large ones have not.
+    """
     mbit_s: float = 0.0
     """The measured speed, or 0 if this link was not timed."""
 
@@ -91,26 +94,33 @@ def probe_links(node: ProbedNode, peers: Mapping[int, ProbedNode]) -> list[Link]
     one_at_a_time = threading.Lock()
 
     def probe(own: Interface, position: int, target: Interface) -> Link:
-        peer = peers[position]
         # The address may be this node's own, or be reached only through another network.
         is_shared = any(target.address == each.address for each in node.interfaces)
-        if is_shared or find_interface_toward(target.address, node.interfaces) != own:
+        route = find_interface_toward(target.address, node.interfaces)
+        if is_shared or route is None or route.subnet != own.subnet:
             return Link(own.name, position, "unreachable")
-        failure: Literal["unreachable", "mtu"] = "unreachable"
+        link = connect(own.name, position, target.address)
+        # One lost packet or a busy moment must not decide a job's network.
+        return connect(own.name, position, target.address) if link.outcome == "blocked" else link
+
+    def connect(name: str, position: int, address: str) -> Link:
+        peer = peers[position]
+        failure: Literal["blocked", "mtu"] = "blocked"
         try:
-            with socket.create_connection((target.address, peer.port), _TIMEOUT_S) as sock:
+            with socket.create_connection((address, peer.port), _TIMEOUT_S) as sock:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 send_greeting(sock, peer.token)
                 _send_message(sock, 1)
                 failure = "mtu"
                 _send_message(sock, _MIN_BYTES)
                 if position != timed_peer:
-                    return Link(own.name, position, "ok")
-                failure = "unreachable"
+                    return Link(name, position, "ok")
+                failure = "blocked"
                 with one_at_a_time:
-                    return Link(own.name, position, "ok", _measure_mbit_s(sock))
-        except OSError:
-            return Link(own.name, position, failure)
+                    return Link(name, position, "ok", _measure_mbit_s(sock))
+        except OSError as error:
+            is_absent = error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
+            return Link(name, position, "unreachable" if is_absent else failure)
 
     pairs = [(own, position) for own in node.interfaces for position in peers]
     with ThreadPoolExecutor(max(len(pairs), 1)) as pool:

@@ -16,6 +16,7 @@ from hpctrain.host.interfaces import (
     Interface,
     find_dead_ends,
     find_interface_toward,
+    has_useless_host_name,
     list_interfaces,
 )
 from hpctrain.transport.openmpi_tuning import has_fast_fabric, read_mca_param
@@ -56,7 +57,9 @@ def select_interfaces(interfaces: Sequence[Interface]) -> list[Interface]:
 
 
 def export_selected_network(conf_files: Sequence[Path]) -> None:
-    """Translate HPCTRAIN_NETWORK into the libraries' own variables, before they start. Local.
+    """Translate HPCTRAIN_NETWORK into MPI's own variables, just before MPI_Init. Local.
+
+    Earlier would be too soon: Open MPI aborts if a script adds a choice of its own to this one.
 
     Args:
         conf_files: Open MPI's parameter files, in which a site may have chosen the interfaces.
@@ -67,7 +70,6 @@ def export_selected_network(conf_files: Sequence[Path]) -> None:
     names = [interface.name for interface in select_interfaces(list_interfaces())]
     if not names:
         return
-    os.environ.setdefault(_GLOO_ENV, names[0])
     if not any(_read_open_mpi_lists(conf_files)):
         os.environ[_OPEN_MPI_ENV] = ",".join(names)
     has_own_choice = any(name in os.environ for name in (*_MPICH_ENVS, *_OTHER_MPICH_ENVS))
@@ -76,19 +78,34 @@ def export_selected_network(conf_files: Sequence[Path]) -> None:
         os.environ["UCX_NET_DEVICES"] = ",".join(names)  # only this one takes a list
 
 
-def export_gloo_interface(rank0_address: str) -> None:
-    """Make Gloo use the route to rank 0, if the host name would fail it. Local; for several nodes.
+def export_gloo_interface(rank0_address: str = "") -> None:
+    """Tell Gloo its interface, unless the host name's is right. Local; for several nodes.
 
-    By default Gloo listens at the address of the node's host name, which is the loopback on Debian
-    and Ubuntu. It also follows HPCTRAIN_HOST, unless that would move it to a slower interface.
+    By default Gloo listens at the address of the node's host name. It moves to HPCTRAIN_NETWORK. It
+    moves to the route to rank 0 if the name is useless, or for HPCTRAIN_HOST unless that is slower.
+
+    Args:
+        rank0_address: The address at which this node has reached rank 0, if it has.
+
+    Raises:
+        UsageError: This node has no network of the name in HPCTRAIN_NETWORK.
     """
     interfaces = list_interfaces()
     if _GLOO_ENV in os.environ or not interfaces:
         return
-    route = find_interface_toward(rank0_address, interfaces) or interfaces[0]
     default = find_interface_toward(socket.gethostname(), interfaces)
-    if default is None or (os.environ.get(HOST_ENV) and not 0 < route.mbit_s < default.mbit_s):
-        os.environ[_GLOO_ENV] = route.name
+    route = find_interface_toward(rank0_address, interfaces) if rank0_address else None
+    chosen = default
+    if selected := select_interfaces(interfaces):
+        chosen = default if default in selected else selected[0]
+    elif rank0_address and has_useless_host_name():
+        chosen = route or interfaces[0]  # rank 0's own node may know only the loopback's route
+    elif route and os.environ.get(HOST_ENV):
+        # A speed of 0 is unknown. If both are, the user's choice decides.
+        may_be_slower = default and route.mbit_s and not 0 < default.mbit_s <= route.mbit_s
+        chosen = default if may_be_slower else route
+    if chosen and chosen != default:
+        os.environ[_GLOO_ENV] = chosen.name
 
 
 def find_mpi_interfaces(
@@ -115,12 +132,20 @@ def find_named_interfaces(interfaces: Sequence[Interface], conf_files: Sequence[
     return [interface.name for interface in interfaces if interface.matches(listed)]
 
 
+def is_selected(used: Sequence[Interface]) -> bool:
+    """Return True if HPCTRAIN_NETWORK names all of these interfaces, and so takes them as equal."""
+    listed = os.environ.get(NETWORK_ENV, "").split(",")
+    return all(interface.matches(listed) for interface in used)
+
+
 def describe_network(used: Sequence[Interface]) -> str:
     """Describe the network between nodes in a few words, given MPI's interfaces for TCP."""
     text = " and ".join(interface.describe() for interface in used) or "no interface"
     if has_fast_fabric(os.environ):
         return f"the fabric where MPI supports it, and otherwise {text}"
-    if len(used) > 1 and not os.environ.get(NETWORK_ENV):
+    if not is_selected(used) and os.environ.get(NETWORK_ENV):
+        text += ", as MPI has a setting of its own or was started by the script"
+    elif not is_selected(used) and len(used) > 1:
         fastest = max(used, key=lambda interface: interface.mbit_s)
         is_known = any(interface.mbit_s < fastest.mbit_s for interface in used)
         example = f"{fastest.name} selects the fastest" if is_known else "NAME selects one"

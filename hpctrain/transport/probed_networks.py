@@ -1,7 +1,8 @@
 """Concludes from the tests of `link_probe.py` which networks work, and which nodes are at fault.
 
 A firewall may block the probe's port and leave MPI's open. So a node that merely does not answer
-is never at fault: it must have lost its carrier, or fail on one network while it works on another.
+is never at fault: it must have lost its carrier, or be absent from one network while it works on
+another.
 All functions are pure.
 """
 
@@ -10,7 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import median, median_low
 
 from hpctrain.host.interfaces import Interface
 from hpctrain.transport.link_probe import Link, ProbedNode
@@ -42,10 +43,23 @@ class Network:
         """The median of the measured speeds, or 0 if no link works."""
         return median([link.mbit_s for _, link in self.links if link.mbit_s] or [0.0])
 
+    @property
+    def reported_mbit_s(self) -> int:
+        """The speed that most of the drivers report, or 0 if they report none."""
+        return median_low(interface.mbit_s for interface in self.interfaces.values())
+
     def connects(self, nodes: set[int]) -> bool:
         """Return True if each of these nodes is connected, and no link among them has failed."""
         among = [link for node, link in self.links if node in nodes and link.peer in nodes]
         return nodes <= self.connected and all(link.outcome == "ok" for link in among)
+
+    def may_be_faster_than(self, other: Network) -> bool:
+        """Return True if only blocked ports speak against this network, and it seems faster."""
+        if {link.outcome for _, link in self.links} - {"ok"} != {"blocked"} or self.broken:
+            return False
+        if self.mbit_s:
+            return other.mbit_s < _EQUAL_SHARE * self.mbit_s
+        return self.reported_mbit_s > other.reported_mbit_s
 
     def find_slow_nodes(self) -> dict[int, float]:
         """Return the speed of each node whose link is much slower than the others'."""
@@ -57,13 +71,12 @@ class Network:
         # Among three nodes or fewer, a slow one slows most links, so its driver has to tell.
         usual = median(speeds.values() or [0])
         reported = max(interface.mbit_s for interface in self.interfaces.values())
-        return {
-            node: speed
-            for node, speed in sorted(speeds.items())
-            if speed < _SLOW_SHARE * usual
-            or 0 < self.interfaces[node].mbit_s < _SLOW_SHARE * reported
-            and speed < _SLOW_SHARE * reported
-        }
+        slow = {}
+        for node, speed in sorted(speeds.items()):
+            reports_less = 0 < self.interfaces[node].mbit_s < _SLOW_SHARE * reported
+            if speed < _SLOW_SHARE * (reported if reports_less else usual):
+                slow[node] = speed
+        return slow
 
     def format_selection(self) -> str:
         """Return the value of HPCTRAIN_NETWORK that selects this network on all of its nodes."""
@@ -75,7 +88,7 @@ class Network:
 def find_firewalled_nodes(nodes: Sequence[ProbedNode]) -> list[int]:
     """Return the nodes that have accepted no connection on any network."""
     links = [link for node in nodes for link in node.links]
-    accepting = {link.peer for link in links if link.outcome != "unreachable"}
+    accepting = {link.peer for link in links if link.outcome in ("ok", "mtu")}
     return [position for position in range(len(nodes)) if position not in accepting]
 
 
@@ -102,9 +115,9 @@ def choose_networks(networks: Sequence[Network], nodes: set[int]) -> list[Networ
     best_mbit_s = max((network.mbit_s for network in working), default=0)
     fastest = [network for network in working if network.mbit_s >= _EQUAL_SHARE * best_mbit_s]
     # One TCP stream cannot tell 25 Gbit/s from 200 Gbit/s, but the drivers can.
-    reported = {each.name: min(i.mbit_s for i in each.interfaces.values()) for each in fastest}
-    if all(reported.values()):
-        return [each for each in fastest if reported[each.name] == max(reported.values())]
+    reported = [network.reported_mbit_s for network in fastest]
+    if all(reported):
+        return [network for network in fastest if network.reported_mbit_s == max(reported)]
     return fastest
 
 
@@ -118,12 +131,15 @@ def _make_network(
         if link.interface == interface.name and link.peer not in firewalled
     ]
     connected = {end for n, link in links if link.outcome == "ok" for end in (n, link.peer)}
+    absent = {end for n, link in links if link.outcome != "blocked" for end in (n, link.peer)}
+    absent -= connected
     works_for_most = len(connected) > len(nodes) / 2
     broken = []
     for position in range(len(nodes)):
         has_no_link = position in members and not members[position].has_link
         # A node that has accepted a connection elsewhere has no firewall for the probe's port.
-        is_cut_off = works_for_most and position not in connected and position not in firewalled
+        is_absent = position in absent or position not in members
+        is_cut_off = works_for_most and is_absent and position not in firewalled
         if has_no_link or is_cut_off:
             broken.append(position)
     is_named = any(interface.name in nodes[n].named for n, interface in members.items())

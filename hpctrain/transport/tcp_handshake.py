@@ -12,14 +12,20 @@ import time
 from contextlib import suppress
 from typing import Any
 
+from hpctrain.host.interfaces import list_interfaces
+
 _TOKEN_BYTES = 16
 _LENGTH_BYTES = 4
 _MIN_WAIT_S = 0.001
 
 
 def listen(port: int = 0, *, backlog: int) -> socket.socket:
-    """Return a server socket for all addresses of this node, of both IPv4 and IPv6."""
-    if socket.has_dualstack_ipv6():
+    """Return a server socket for all IPv4 addresses of this node, or for IPv6 if it has none.
+
+    IPv4 comes first, because many scripts put MASTER_ADDR into a URL without brackets.
+    """
+    if any(":" in interface.address for interface in list_interfaces()):
+        # The ranks of this node still connect through IPv4's loopback.
         return socket.create_server(
             ("", port), family=socket.AF_INET6, backlog=backlog, dualstack_ipv6=True
         )

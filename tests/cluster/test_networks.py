@@ -240,6 +240,26 @@ def test_a_rank_may_arrive_three_minutes_late(first_import):
         assert ("may not have called hpctrain yet" in output) == (first_import == "mpi4py")
 
 
+def test_ranks_connect_if_only_one_has_started_mpi_itself():
+    program = "import os\nif os.environ['OMPI_COMM_WORLD_RANK'] == '1': from mpi4py import MPI\n"
+    with untidy_site(4) as site:
+        argv = ["python", "-c", f"{program}import hpctrain; hpctrain.rank()"]
+        code, output = site.mpirun(*argv, env={"HPCTRAIN_RING": "never"})
+        assert code == 0, output
+
+
+def test_ddp_keeps_ipv4_and_the_host_names_network_on_nodes_that_also_have_ipv6():
+    program = "import os; print('at', os.environ['MASTER_ADDR'], os.getenv('GLOO_SOCKET_IFNAME'))"
+    with untidy_site(data_rate="none") as site:
+        rows = [f"{start}{n} node{n}\n" for n in (1, 2) for start in ("fd78::", "10.78.0.")]
+        (site.folder / "hosts").write_text("127.0.0.1 localhost\n" + "".join(rows))
+        for number, node in enumerate(site.nodes, 1):
+            site.sh(node, f"ip addr add fd78::{number}/64 dev eth1 nodad")
+            site.sh(node, f"mount --bind {site.folder}/hosts /etc/hosts")
+        _, output = site.mpirun("hpctrain", "run", "--ddp", "--", "python", "-c", program)
+        assert output.count("at 10.78.0.1 None") == 2, output
+
+
 @pytest.mark.parametrize("mpi", ["mpich", "intel"])
 def test_other_libraries_take_the_fast_network_and_name_a_firewall(mpi):
     with untidy_site(**TWO_NETWORKS, mpi=mpi) as site:

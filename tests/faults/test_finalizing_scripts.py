@@ -196,7 +196,7 @@ open(f"weights-{rank}", "w").write(str(model.weight.tolist()))
     ("ending", "expected"),
     [
         ("sys.exit(3 * rank)", (3, "failed", 0)),
-        ("os._exit(0)", (0, "complete", 3)),
+        ("os._exit(status=0)", (0, "complete", 3)),
         ("os.execlp('true', 'true')", (0, "complete", 3)),
         ("if rank == 0: os.wait() if os.fork() else sys.exit(0)", (0, "complete", 3)),
     ],

@@ -143,18 +143,20 @@ class Finalization:
         if not self._is_finalized():
             function()
 
-    def _exit_without_handlers(self, name: str, function: Callable[..., Any], *args: Any) -> None:
+    def _exit_without_handlers(
+        self, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> None:
         """Replace `os._exit` and `os.exec*`, which would leave the run and MPI unfinished."""
         is_pending = bool(self._os_exits) and os.getpid() == self._pid
         if is_pending and isinstance(sys.exc_info()[1], Exception):
             traceback.print_exc()  # a `finally` block would hide the error
-        if is_pending and (name != "_exit" or args == (EXIT_COMPLETE,)):
+        if is_pending and (name != "_exit" or [*args, *kwargs.values()] == [EXIT_COMPLETE]):
             record_exit_code(EXIT_COMPLETE)
             if self.training:
                 self.training.join_before_finalize()
             self._guard.wait_for_others_at_exit()
             self.finish_at_exit()
-        function(*args)
+        function(*args, **kwargs)
 
     def leave_forked_child(self) -> None:
         """End a child that has inherited a postponed call, before mpi4py can finalize MPI in it."""

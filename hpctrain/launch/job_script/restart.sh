@@ -31,7 +31,7 @@ run_job() {
     user_stop=''
     launcher_pid=''
     healthy=''  # the nodes that have passed the latest probe
-    network=''  # the network that the latest probe has chosen
+    probed_network=''  # the network that the latest probe has chosen
     probes_network=no  # hpctrain says when a probe is needed
     rc=''  # the exit code of the latest attempt
     chosen=()  # the nodes of a restart, or those to avoid after a requeue
@@ -93,9 +93,15 @@ read_settings() {
 
 # Reads the job script's launch command, and prepares what its launcher and container need.
 prepare_command() {
+    # The ranks still get environment variables that have the names of the command's arrays.
+    local name value
+    shadowed=()
+    for name in launcher container program; do
+        value=$(printenv "$name") && shadowed+=("$name=$value")
+    done
+
     hpctrain=("${hpctrain_command[@]:-hpctrain}")
     read_command "$nodes"
-    local name
     for name in "${launcher[0]}" "${container[0]:-${hpctrain[0]}}"; do
         command -v "$name" >/dev/null || fail "$EXIT_BACKEND" "no $name on PATH after the setup"
     done
@@ -200,10 +206,11 @@ run_attempt() {
     local -x HPCTRAIN_FAILED_NODES=$reports.nodes
     local -x HPCTRAIN_CODE=$code
     # The user's own choice wins. That of the probe stays local, or a follow-up job would inherit it.
-    [ -z "$network" ] || local -x HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$network}
+    [ -z "$probed_network" ] || local -x HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$probed_network}
     status_before=$(print_status)
 
     build_launch "${active[@]}"
+    [ ${#shadowed[@]} = 0 ] || launch=(env "${shadowed[@]}" "${launch[@]}")
     "${launch[@]}" "${train[@]}" "${walltime[@]}" "${arguments[@]}" &
     launcher_pid=$!
     [ -z "$terminated" ] || signal_launcher KILL  # SIGTERM came just before the launch
@@ -453,8 +460,8 @@ print_healthy_nodes() {
     wait
 }
 
-# Tests the networks among the nodes in the list $1. Sets `network` to the fastest one that works,
-# and `healthy` to the nodes that it connects. Before the first attempt, it also sets `active`.
+# Tests the networks among the nodes in the list $1. Sets `probed_network` to the fastest one that
+# works, and `healthy` to the nodes that it connects. Before the first attempt, it sets `active` too.
 probe_network() {
     local probed folder=$state_path.$job_id.network
     read -ra probed <<<"$1"
@@ -462,10 +469,10 @@ probe_network() {
     probe=("${hpctrain[@]}" job-script links folder="$folder" n_nodes=${#probed[@]})
     (
         # The nodes report which network the failed attempt has used.
-        [ -z "$network" ] || export HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$network}
+        [ -z "$probed_network" ] || export HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$probed_network}
         probe_s=$((probe_s + 70)) probe_on "${probed[@]}" >&2
     )
-    ask network folder="$folder" probed="$1" action="$action"
+    ask network folder="$folder" probed="$1" action="$action" reports="${reports-}"
     rm -rf "$folder"
 }
 

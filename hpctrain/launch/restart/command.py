@@ -64,6 +64,7 @@ from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.stall_history import STALLS_FILE
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import (
+    CANNOT_CONNECT,
     OPEN_END_FILE,
     FailureReport,
     read_reports,
@@ -206,8 +207,8 @@ def _decide_after_attempt(variables: _Variables) -> None:
     reply = f"action={decision.action} rc={code} pause_s={decision.pause_s} chosen=({nodes})"
     needs_memory = any(report.kind == "memory" for report in attempt.reports)
     # Other nodes than this one may have an interface that has kept MPI from connecting them.
-    has_stalled = any(report.kind == "lost" for report in attempt.reports)
-    needs_probe = len(attempt.allocated_nodes) > 1 and (has_stalled or len(list_interfaces()) > 1)
+    may_help = _could_not_connect(attempt.reports) or len(list_interfaces()) > 1
+    needs_probe = len(attempt.allocated_nodes) > 1 and may_help
     reply += f" needs_memory={'yes' if needs_memory else 'no'}"
     print(f"{reply} probes_network={'yes' if needs_probe else 'no'}")
 
@@ -283,6 +284,10 @@ def _probe_node(variables: _Variables) -> None:
     probe_gpus(int(variables["gpus"]), needs_memory=variables.get("needs_memory") == "yes")
 
 
+def _could_not_connect(reports: Sequence[FailureReport]) -> bool:
+    return any(report.origin.startswith(CANNOT_CONNECT) for report in reports)
+
+
 def _probe_links(variables: _Variables) -> None:
     network_probe.probe_own_links(Path(variables["folder"]), int(variables["n_nodes"]))
 
@@ -296,15 +301,21 @@ def _choose_network(variables: _Variables) -> None:
         _log(variables, "some nodes have not finished the probe of the networks")
         print(f"action={variables['action']}")
         return
-    n_needed = int(variables["nodes"])
-    choice = network_probe.choose_network(results, n_needed=n_needed, has_failed=has_failed)
+    reports = read_reports(Path(variables["reports"])) if has_failed else []
+    choice = network_probe.choose_network(
+        results,
+        n_needed=int(variables["nodes"]),
+        has_failed=has_failed,
+        cannot_connect=_could_not_connect(reports),
+    )
     for message in choice.messages:
         _log(variables, message)
     left_out = {host.partition(".")[0] for host in choice.left_out}
     usable = [node for node in probed if node.partition(".")[0] not in left_out]
     reply = f"action={variables['action']} healthy={shlex.quote(' '.join(usable))}"
-    if choice.network:
-        reply += f" network={shlex.quote(choice.network)}"
+    # The network suits only the other nodes, so it is not used if a name is not the scheduler's.
+    if choice.network and len(usable) + len(left_out) == len(probed):
+        reply += f" probed_network={shlex.quote(choice.network)}"
     if not has_failed:
         history = read_history(_history_file(variables, variables["job_id"])) or History()
         nodes = choose_nodes(usable, _read_limits(variables, history), history.node_failures)

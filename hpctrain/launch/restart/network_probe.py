@@ -21,7 +21,7 @@ from hpctrain.transport import link_probe
 from hpctrain.transport.link_probe import ProbedNode, format_hosts
 from hpctrain.transport.network_choice import NETWORK_ENV, find_named_interfaces
 from hpctrain.transport.openmpi_tuning import find_likely_mca_param_files
-from hpctrain.transport.probed_networks import choose_networks, find_networks
+from hpctrain.transport.probed_networks import Network, choose_networks, find_networks
 
 _WAIT_S = 25.0
 """Time for a peer to start, and again for it to finish."""
@@ -44,6 +44,8 @@ def probe_own_links(folder: Path, n_nodes: int) -> None:
     """Test this node's links, and store the results in `folder`. Collective, one rank per node."""
     position = detect_launcher_from_env().rank
     with link_probe.serve_link_tests() as node:
+        # The job script knows a node by the scheduler's name for it.
+        node.host = os.environ.get("SLURMD_NODENAME", node.host)
         node.named = find_named_interfaces(node.interfaces, find_likely_mca_param_files())
         _write_node(_path(folder, position, "address"), node)
         successors = link_probe.list_ring_peers(position, n_nodes)
@@ -60,7 +62,7 @@ def read_probed_nodes(folder: Path, n_nodes: int) -> list[ProbedNode]:
 
 
 def choose_network(
-    nodes: Sequence[ProbedNode], *, n_needed: int, has_failed: bool
+    nodes: Sequence[ProbedNode], *, n_needed: int, has_failed: bool, cannot_connect: bool = False
 ) -> NetworkChoice:
     """Choose the fastest network that works, and the nodes to do without. Pure.
 
@@ -69,15 +71,19 @@ def choose_network(
         n_needed: The number of nodes that train. The others are spares, which may be left out.
         has_failed: True after a failed attempt. A node that is cut off from the network of that
             attempt is then left out in any case.
+        cannot_connect: True if that attempt has failed in MPI's first messages.
     """
     networks = find_networks(nodes)
     everyone = set(range(len(nodes)))
-    at_fault = {n for each in networks if has_failed and each.is_named for n in each.broken}
+    at_fault = _find_nodes_at_fault(networks, len(nodes)) if has_failed else set()
     # Each candidate is a set of nodes to leave out, and the fastest networks among the others.
     options = [at_fault] if at_fault else [set(), *(set(each.broken) for each in networks)]
     options = [out for out in options if out == at_fault or len(nodes) - len(out) >= n_needed]
     candidates = [(out, choose_networks(networks, everyone - out)) for out in options]
     left_out, chosen = max(candidates, key=lambda pair: pair[1][0].mbit_s if pair[1] else 0)
+    # MPI's ports may be open where the probe's are not, until an attempt has shown otherwise.
+    if chosen and not cannot_connect and any(n.may_be_faster_than(chosen[0]) for n in networks):
+        left_out, chosen = at_fault, []
 
     messages = []
     for each in networks:
@@ -93,11 +99,22 @@ def choose_network(
         messages.append(f"measured between the nodes: {', '.join(speeds)}")
     elif not left_out:
         messages.append(
-            "the probe has found no network that connects all nodes, perhaps because of a "
-            f"firewall, so MPI chooses. {NETWORK_ENV} selects one"
+            "the probe cannot tell which network is best, perhaps because of a firewall, so MPI "
+            f"chooses. {NETWORK_ENV} selects one"
         )
     network = ",".join(each.format_selection() for each in chosen)
     return NetworkChoice(network, [nodes[node].host for node in sorted(left_out)], messages)
+
+
+def _find_nodes_at_fault(networks: Sequence[Network], n_nodes: int) -> set[int]:
+    """Return the nodes that are cut off from a network in use, unless most nodes are."""
+    at_fault = set()
+    for network in networks:
+        # A node that lacks the interface has trained without it.
+        broken = network.interfaces.keys() & network.broken
+        if network.is_named and len(broken) <= n_nodes / 2:
+            at_fault |= broken
+    return at_fault
 
 
 def _path(folder: Path, position: int, kind: str) -> Path:

@@ -35,6 +35,8 @@ REPORTS_ENV = "HPCTRAIN_REPORTS"
 """Names the attempt's folder of reports. The name ends with "-" and the attempt's number."""
 OPEN_END_FILE = "open-end"
 """A marker file in the reports folder, present if hpctrain does not know when training ends."""
+CANNOT_CONNECT = "the nodes cannot reach each other"
+"""Begins the `origin` of a failure in MPI's first messages."""
 _KILLED_FILE = "killed"
 """A marker file that the job script creates when srun reports a killed rank."""
 _POLL_S = 0.1

@@ -184,14 +184,14 @@ def _initialize_mpi(library: str, launcher_family: str, conf_files: Sequence[Pat
     """Call MPI_Init_thread with the settings for the network and the all-reduce. Collective."""
     dead_ends = find_virtual_bridges()
     if not is_single_node():
-        network_choice.export_selected_network(conf_files)
+        if not MPI.Is_initialized():
+            network_choice.export_selected_network(conf_files)
         interfaces = list_interfaces()
         dead_ends += [interface.name for interface in find_dead_ends(interfaces)]
         _MpiState.interfaces = network_choice.find_mpi_interfaces(
             interfaces, conf_files, is_open_mpi="Open MPI" in library
         )
-    # HPCTRAIN_NETWORK names several networks only if they are equally fast.
-    is_selected = bool(os.environ.get(network_choice.NETWORK_ENV))
+    used = _MpiState.interfaces
     has_fabric = openmpi_tuning.has_fast_fabric(os.environ)
     tuning = openmpi_tuning.choose_mca_params(
         library,
@@ -200,7 +200,7 @@ def _initialize_mpi(library: str, launcher_family: str, conf_files: Sequence[Pat
         dead_ends,
         openmpi_tuning.private_shm_dir(),
         has_fabric=has_fabric,
-        mixes_networks=len(_MpiState.interfaces) > 1 and not is_selected,
+        mixes_networks=len(used) > 1 and not network_choice.is_selected(used),
     )
     ring = None
     if "Open MPI" not in library:

@@ -1,7 +1,7 @@
 """Puts a time limit on the first MPI messages between nodes, which no watchdog covers yet.
 
-Each rank exchanges a small and then a large message with its two neighbors in rank order. That
-ring enters and leaves every node, and costs four messages per rank.
+Each rank exchanges two small messages and a large one with its two neighbors in rank order. That
+ring enters and leaves every node, and costs six messages per rank.
 """
 
 from __future__ import annotations
@@ -17,7 +17,11 @@ from typing import NoReturn
 
 from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
 from hpctrain.host.interfaces import Interface
-from hpctrain.transport.failure_detection.failure_reports import report_if_killed, report_stall
+from hpctrain.transport.failure_detection.failure_reports import (
+    CANNOT_CONNECT,
+    report_if_killed,
+    report_stall,
+)
 from hpctrain.transport.failure_detection.watchdog import HEARTBEAT_TIMEOUT_ENV
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.network_choice import NETWORK_ENV
@@ -26,6 +30,7 @@ _LARGE_BYTES = 20_000
 """More than a jumbo frame holds, and less than libraries send without a handshake."""
 _LARGE_WARNING_S = 5.0
 """Time after which a missing large message is reported. Open MPI may abort a few seconds later."""
+_GREETING_TAG = 32_123
 _BYSTANDER_S = 10.0
 """Extra time in collectives, so that the ranks at a broken link report it first."""
 _RANKS_PER_EXTRA_S = 50
@@ -59,10 +64,13 @@ class FirstExchange:
         self._has_limit = limit_s is not None
         self._limit_s = limit_s or 60.0
         self._have_arrived = have_arrived
+        self._caller = threading.current_thread()
+        self._allows_threads = MPI.Query_thread() == MPI.THREAD_MULTIPLE
         self._rank = MPI.COMM_WORLD.Get_rank()
         self._size = MPI.COMM_WORLD.Get_size()
-        self._awaited: list[int] = []
-        """The neighbors whose message is missing; empty in a collective."""
+        self._neighbors = sorted({(self._rank + step) % self._size for step in (-1, 1)})
+        self._receives: dict[int, MPI.Request] = {}
+        """The pending message of each neighbor, from which a timeout learns who is silent."""
 
     @contextmanager
     def connect(self) -> Iterator[MPI.Intracomm]:
@@ -70,37 +78,66 @@ class FirstExchange:
         collective_s = self._limit_s + _BYSTANDER_S + self._size / _RANKS_PER_EXTRA_S
         # Open MPI itself aborts if it finds no route, and then nobody could report the reason.
         reason = (
-            "MPI has aborted in its first messages, probably because of a firewall, a wrong MTU or "
-            f"an interface that leads nowhere. {self._describe_node()}"
+            f"{CANNOT_CONNECT}: MPI has aborted in its first messages, probably because of a "
+            f"firewall, a wrong MTU or an interface that leads nowhere. {self._describe_node()}"
         )
         with report_if_killed(reason if self._have_arrived and self._rank == 0 else ""):
-            if self._have_arrived:  # and so the script has no messages of its own on the way
-                with self._watch(self._limit_s, _BLOCKED):
-                    self._exchange_with_neighbors(MPI.COMM_WORLD, 1)
-            with self._watch(collective_s, _BLOCKED):
-                comm = MPI.COMM_WORLD.Dup()
-            if not self._have_arrived:
-                self._have_arrived = True
-                with self._watch(self._limit_s, _BLOCKED):
-                    self._exchange_with_neighbors(comm, 1)
+            comm = self._duplicate_world(collective_s)
             with self._watch(collective_s, _BLOCKED):
                 comm.Barrier()  # or a neighbor's missing small message would delay its large one
             with (
                 _call_if_slow(_LARGE_WARNING_S, partial(self._warn, _LARGE_WARNING_S, _WRONG_MTU)),
                 self._watch(self._limit_s, _WRONG_MTU),
             ):
-                self._exchange_with_neighbors(comm, _LARGE_BYTES)
+                self._exchange(comm, bytes(_LARGE_BYTES))
             with self._watch(collective_s, _BLOCKED):
                 yield comm
 
-    def _exchange_with_neighbors(self, comm: MPI.Intracomm, n_bytes: int) -> None:
-        neighbors = sorted({(self._rank - 1) % self._size, (self._rank + 1) % self._size})
-        self._awaited = list(neighbors)
-        receives = [comm.Irecv(bytearray(n_bytes), source=rank) for rank in neighbors]
-        sends = [comm.Isend(bytes(n_bytes), dest=rank) for rank in neighbors]
-        for _ in neighbors:
-            self._awaited.remove(neighbors[MPI.Request.Waitany(receives)])
-        MPI.Request.Waitall(sends)
+    def _duplicate_world(self, collective_s: float) -> MPI.Intracomm:
+        """Duplicate MPI_COMM_WORLD, and exchange a small message with the neighbors."""
+        world = MPI.COMM_WORLD
+        # A greeting shows which link is broken if the duplication hangs. A script that has started
+        # MPI might receive it by mistake, so only ranks that have just left MPI_Init send one.
+        greets = self._have_arrived
+        peers = self._neighbors if greets else []
+        greetings = {rank: world.Irecv(bytearray(1), rank, _GREETING_TAG) for rank in peers}
+        sends = [world.Isend(bytes(1), rank, _GREETING_TAG) for rank in peers]
+        self._receives = dict(greetings)
+        with (
+            _call_if_slow(self._limit_s, self._end_if_a_neighbor_is_silent),
+            self._watch(collective_s, _BLOCKED),
+        ):
+            comm = world.Dup()
+        self._have_arrived = True
+
+        with self._watch(self._limit_s, _BLOCKED):
+            for rank, (has_greeted,) in self._exchange(comm, bytes([greets])).items():
+                if has_greeted and not greets:
+                    world.Recv(bytearray(1), rank, _GREETING_TAG)
+                elif greets and not has_greeted:
+                    greetings[rank].Cancel()
+            MPI.Request.Waitall([*greetings.values(), *sends])
+        return comm
+
+    def _exchange(self, comm: MPI.Intracomm, message: bytes) -> dict[int, bytearray]:
+        """Send a message to the neighbors, and return theirs, which have the same size."""
+        buffers = {rank: bytearray(len(message)) for rank in self._neighbors}
+        self._receives = {rank: comm.Irecv(buffer, rank) for rank, buffer in buffers.items()}
+        sends = [comm.Isend(message, rank) for rank in self._neighbors]
+        while self._list_silent_neighbors():
+            time.sleep(0.001)
+        MPI.Request.Waitall([*self._receives.values(), *sends])
+        self._receives = {}
+        return buffers
+
+    def _list_silent_neighbors(self) -> list[int]:
+        if threading.current_thread() is not self._caller and not self._allows_threads:
+            return []
+        return [rank for rank, receive in self._receives.items() if not receive.Get_status()]
+
+    def _end_if_a_neighbor_is_silent(self) -> None:
+        if self._list_silent_neighbors():
+            self._on_timeout(self._limit_s, _BLOCKED)
 
     @contextmanager
     def _watch(self, timeout_s: float, advice: str) -> Iterator[None]:
@@ -120,20 +157,24 @@ class FirstExchange:
             self._end(self._describe_wait(timeout_s), advice)
 
     def _warn(self, waited_s: float, advice: str) -> None:
-        if self._awaited or self._rank <= 1:  # of two ranks, at least one is not the late one
+        # Of the first two ranks, at least one is not the late one.
+        if self._list_silent_neighbors() or self._rank <= 1:
             warn_user(
                 f"warning: {self._describe_wait(waited_s)}. {self._describe_node()}. {advice}"
             )
 
     def _end(self, problem: str, advice: str) -> NoReturn:
-        text = f"the nodes cannot reach each other: {problem}. {self._describe_node()}"
+        text = f"{CANNOT_CONNECT}: {problem}. {self._describe_node()}"
         warn_user(f"{text}. {advice}")
         report_stall(text)
         time.sleep(_PRINT_S)
         os._exit(EXIT_PROCESS_LOST)  # MPI_Abort may wait for the unreachable nodes
 
     def _describe_wait(self, waited_s: float) -> str:
-        peers = " and ".join(f"rank {rank}" for rank in self._awaited) or "the other ranks"
+        peers = (
+            " and ".join(f"rank {rank}" for rank in self._list_silent_neighbors())
+            or "the other ranks"
+        )
         return f"rank {self._rank} has waited {waited_s:.0f} s for a message from {peers}"
 
     def _describe_node(self) -> str:

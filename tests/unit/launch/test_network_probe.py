@@ -20,7 +20,13 @@ from tests.support.scripted_job import CHAIN, SLURM
 SPEEDS = {"eth0": 1000, "eth1": 9000}
 
 
-def probed(n_nodes, fails=lambda name, source, target: False, speeds=SPEEDS, named=("eth1",)):
+def probed(
+    n_nodes,
+    fails=lambda name, source, target: False,
+    speeds=SPEEDS,
+    named=("eth1",),
+    how="unreachable",
+):
     """Return the results of nodes with these networks, on which the given links fail."""
     nodes = []
     for n in range(n_nodes):
@@ -29,15 +35,13 @@ def probed(n_nodes, fails=lambda name, source, target: False, speeds=SPEEDS, nam
         for name, mbit_s in speeds.items():
             for peer in list_ring_peers(n, n_nodes):
                 works = Link(name, peer, "ok", mbit_s if peer == (n + 1) % n_nodes else 0)
-                node.links.append(
-                    Link(name, peer, "unreachable") if fails(name, n, peer) else works
-                )
+                node.links.append(Link(name, peer, how) if fails(name, n, peer) else works)
         nodes.append(node)
     return nodes
 
 
-def choose(nodes, *, spares=0, has_failed=False):
-    choice = choose_network(nodes, n_needed=len(nodes) - spares, has_failed=has_failed)
+def choose(nodes, *, spares=0, has_failed=False, **options):
+    choice = choose_network(nodes, n_needed=len(nodes) - spares, has_failed=has_failed, **options)
     return choice.network, choice.left_out
 
 
@@ -79,6 +83,22 @@ def test_no_set_of_firewalls_drops_a_node(n_nodes):
         nodes = probed(n_nodes, lambda name, source, target, mask=mask: mask >> target & 1)
         network, left_out = choose(nodes, spares=1, has_failed=True)
         assert (network in ("eth1", ""), left_out) == (True, []), bin(mask)
+
+
+@pytest.mark.parametrize(
+    "fails", [cut_off(2), lambda name, source, target: (name, source, target) == ("eth1", 2, 3)]
+)
+def test_blocked_ports_on_the_fast_network_leave_the_choice_to_mpi_until_it_fails(fails):
+    nodes = probed(8, fails, how="blocked")
+    assert choose(nodes) == choose(nodes, has_failed=True) == ("", [])
+    assert choose(nodes, has_failed=True, cannot_connect=True) == ("eth0", [])
+
+
+def test_an_unplugged_network_of_all_nodes_drops_none():
+    nodes = probed(4, lambda name, *_: name == "eth0", named=SPEEDS)
+    for node in nodes:
+        node.interfaces[0] = replace(node.interfaces[0], has_link=False)
+    assert choose(nodes, has_failed=True) == ("eth1", [])
 
 
 def test_a_network_whose_interfaces_differ_in_name_is_selected_by_its_subnet():

@@ -164,6 +164,14 @@ def test_a_mistake_in_an_edited_template_is_named(old, new, message, fakes, tmp_
     assert fakes.n_launches == 0
 
 
+def test_the_ranks_get_variables_that_have_the_names_of_the_commands_arrays(fakes, tmp_path):
+    (tmp_path / JOB.folder).mkdir(parents=True)
+    fakes.plan(0)
+    given = {"launcher": "a b", "container": "podman", "network": "resnet50"}
+    fakes.run(render_job_script(JOB, SLURM), tmp_path, **given)
+    assert given.items() <= fakes.environment().items()
+
+
 def test_a_signal_during_the_setup_does_not_kill_the_job(fakes, tmp_path):
     (tmp_path / JOB.folder).mkdir(parents=True)
     fakes.plan(0)

@@ -25,6 +25,7 @@ GLOO = "GLOO_SOCKET_IFNAME"
 def _two_networks(monkeypatch):
     monkeypatch.setattr(network_choice, "list_interfaces", lambda: [SLOW, FAST])
     monkeypatch.setattr(network_choice, "has_fast_fabric", lambda _: False)
+    monkeypatch.setattr(network_choice, "find_interface_toward", lambda *_: SLOW)
     with mock.patch.dict(os.environ, clear=True):
         yield
 
@@ -32,6 +33,7 @@ def _two_networks(monkeypatch):
 def export(*files, **variables):
     os.environ.update(variables)
     network_choice.export_selected_network(files)
+    network_choice.export_gloo_interface()
     return os.environ
 
 
@@ -64,8 +66,10 @@ def test_a_sites_file_wins_and_a_fabric_is_left_alone(tmp_path, monkeypatch):
     ("own_name", "route", "variables", "expected"),
     [
         (FAST, SLOW, {}, None),
-        (None, SLOW, {}, "eth0"),
-        (None, SLOW, {GLOO: "eth1"}, "eth1"),
+        pytest.param(None, SLOW, {}, None, id="a second address of an interface"),
+        ("loopback", SLOW, {}, "eth0"),
+        ("loopback", SLOW, {GLOO: "eth1"}, "eth1"),
+        (FAST, FAST, {"HPCTRAIN_NETWORK": "eth0,eth1"}, None),
         (SLOW, FAST, {"HPCTRAIN_HOST": "eth1"}, "eth1"),
         pytest.param(FAST, SLOW, {"HPCTRAIN_HOST": "eth0"}, None, id="never a slower one"),
     ],
@@ -73,7 +77,9 @@ def test_a_sites_file_wins_and_a_fabric_is_left_alone(tmp_path, monkeypatch):
 def test_gloo_leaves_the_host_names_network_only_for_a_reason(
     own_name, route, variables, expected, monkeypatch
 ):
-    routes = {socket.gethostname(): own_name, "rank0": route}
+    is_useless = own_name == "loopback"
+    monkeypatch.setattr(network_choice, "has_useless_host_name", lambda: is_useless)
+    routes = {socket.gethostname(): None if is_useless else own_name, "rank0": route}
     monkeypatch.setattr(network_choice, "find_interface_toward", lambda host, _: routes[host])
     os.environ.update(variables)
     network_choice.export_gloo_interface("rank0")
