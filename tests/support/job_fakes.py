@@ -110,7 +110,7 @@ set -a; source "${{0%/*}}/job-script.env"
 {sys.executable} -c 'import sys
 from hpctrain.launch.restart.command import answer_job_script
 sys.exit(answer_job_script(sys.argv[1:]))' "$@" |
-    sed -E 's/pause_s=[0-9]*/pause_s=0/; s/ probes_n.*//'
+    sed -E '/^action=/ {{ s/pause_s=[0-9]*/pause_s=0/; s/ probes_network=.*// }}'
 """
 
 PRELUDES = {
