@@ -23,6 +23,7 @@ FIGURES = {
     "allreduce": "benchmarks.speed.allreduce:draw",
     "four_methods": "benchmarks.convergence.four_methods:draw",
     "distilgpt2": "benchmarks.convergence.distilgpt2:draw",
+    "loss_by_nodes": "benchmarks.convergence.topk_adamw:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",
     "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",

@@ -18,17 +18,24 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import product
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
+from benchmarks import figures
 from benchmarks.convergence import many_replicas, minilm, whole_runs
 from benchmarks.convergence.whole_runs import ROOT, Result
 from benchmarks.faults.harness.results_file import markdown_table
 from hpctrain.config.loader import load_config
 
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
 LOG = ROOT / "benchmarks/results/topk_adamw.jsonl"
 VOCABULARY = 3000
+REPORTED_SEEDS = (11, 12)
+GPT_PARAMETERS = 104_832
 _SMALL_GPT = """
     model = {kind="gpt", n_layer=2, n_head=2, d_model=64}
     optimizer = {kind="adamw", weight_decay=0.1, clip_norm=1.0}
@@ -132,6 +139,43 @@ def format_table() -> str:
     return markdown_table([*columns, "ratio"], sorted(rows))
 
 
+def read_gpt_ratios(log: Path = LOG) -> dict[str, dict[int, list[tuple[float, float]]]]:
+    """Return each reported seed's loss and bytes over dense training's, by method and nodes."""
+    runs = [run for run in whole_runs.read_results(log) if run["task"] == "gpt"]
+    latest = {(r["method"], r["nodes"], r["seed"]): r for r in runs if not r["settings"]}
+    ratios: dict[str, dict[int, list[tuple[float, float]]]] = {"topk": {}, "powersgd": {}}
+    for (method, nodes, seed), run in sorted(latest.items()):
+        if method in ratios and seed in REPORTED_SEEDS:
+            # In a ring all-reduce, all nodes together send the float32 gradient 2 (M - 1) times.
+            dense_mb = 2 * (nodes - 1) * 4e-6 * GPT_PARAMETERS * run["steps"]
+            loss = run["loss"] / latest["dense", 1, seed]["loss"]
+            ratios[method].setdefault(nodes, []).append((loss, run["mb_between_nodes"] / dense_mb))
+    return ratios
+
+
+def draw(results: Path) -> Figure:
+    """Plot the GPT's final loss against the number of nodes, with each method's share of bytes."""
+    title = "A small GPT with AdamW. Labels give the share of dense training's bytes"
+    figure, (panel,) = figures.create_panels(1, 1, (7.0, 3.0), title)
+    panel.axhline(1, color=figures.GREY, zorder=0, label="Dense training")
+    ratios = read_gpt_ratios(results / LOG.name)
+    for method, label, color in (
+        ("powersgd", "PowerSGD of rank 2", figures.RED),
+        ("topk", "Top-k with its defaults", figures.BLUE),
+    ):
+        means = {nodes: np.mean(seeds, axis=0) for nodes, seeds in ratios[method].items()}
+        panel.plot([*means], [loss for loss, _ in means.values()], color=color, label=label)
+        for nodes, seeds in ratios[method].items():
+            panel.plot([nodes] * len(seeds), [loss for loss, _ in seeds], ".", color=color)
+            loss, share = means[nodes]
+            where = {"xytext": (0, 7), "textcoords": "offset points", "ha": "center"}
+            panel.annotate(f"{share:.1%}", (nodes, loss), color=color, **where)
+    panel.set(xlabel="Nodes", ylabel="Final loss over dense training's", ylim=(0.98, 1.14))
+    panel.set_xticks([*ratios["topk"]])
+    panel.legend(frameon=False, loc="center right")
+    return figure
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     commands = parser.add_subparsers(dest="command", required=True)
@@ -140,7 +184,7 @@ def main() -> None:
     run.add_argument("task", nargs="+", choices=TASKS)
     run.add_argument("--method", nargs="+", choices=METHODS, default=["topk"])
     run.add_argument("--nodes", type=int, default=whole_runs.NODES)
-    run.add_argument("--seed", nargs="+", type=int, default=[11, 12])
+    run.add_argument("--seed", nargs="+", type=int, default=REPORTED_SEEDS)
     run.add_argument("--set", nargs="+", default=[], metavar="KEY=VALUE")
     args = parser.parse_args()
     if args.command == "table":
