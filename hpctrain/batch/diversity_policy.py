@@ -37,6 +37,7 @@ from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.batch.scaling_efficiency import format_noise_interval, gradient_noise_log_fields
 from hpctrain.compat.kept_settings import read_kept_settings
+from hpctrain.compat.unlimited_batch_growth import UnlimitedGrowthRule
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.state import State
 
@@ -95,6 +96,7 @@ class DiversityPolicy(PeriodicBatchPolicy):
     """
 
     _config: Diversity
+    _rule: DiversityRule | UnlimitedGrowthRule
 
     def __init__(self, config: Diversity) -> None:
         super().__init__(config)
@@ -125,9 +127,6 @@ class DiversityPolicy(PeriodicBatchPolicy):
     def load_state(self, state: State) -> None:
         """Restore the current and the initial batch size from a checkpoint."""
         super().load_state(state)
-        # A run of an earlier release keeps its rule, whose module imports this one.
-        from hpctrain.compat.unlimited_batch_growth import UnlimitedGrowthRule
-
         is_current = read_kept_settings(state.counters).limits_batch_growth
         rule = DiversityRule if is_current else UnlimitedGrowthRule
         initial_batch = int(state.counters.get("initial") or self._rule.initial_batch)

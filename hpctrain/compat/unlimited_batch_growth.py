@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
-from hpctrain.batch.diversity_policy import DiversityRule, permitted_batch_size
-from hpctrain.noise.noise_scale_estimate import NoiseEstimate
+from dataclasses import dataclass
+from typing import ClassVar
 
 
-class UnlimitedGrowthRule(DiversityRule):
-    """Follows every estimate upward at once, and never shrinks the batch."""
+@dataclass(frozen=True)
+class UnlimitedGrowthRule:
+    """Stands in for `DiversityRule`. It follows every estimate upward at once, and never down."""
 
-    limits_growth = False
+    initial_batch: int
+    delta: float
+    limits_growth: ClassVar[bool] = False
 
     def permit(self, b_s: float) -> int:
-        """Return the formula's batch size, however small the diversity is."""
-        return permitted_batch_size(self.initial_batch, b_s, self.delta)
+        """Return the batch size for this gradient diversity, however small that is."""
+        return int((1.0 + self.delta) * self.initial_batch + self.delta * b_s)
 
-    def approach(self, batch: int, permitted: int, noise: NoiseEstimate) -> int:
+    def approach(self, batch: int, permitted: int, noise: object) -> int:
         """Return the permitted batch size, or the current one if that is larger."""
         return max(permitted, batch)

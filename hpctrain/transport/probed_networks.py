@@ -66,8 +66,9 @@ class Network:
         speeds: dict[int, float] = defaultdict(float)
         for node, link in self.links:
             # The neighbors of a slow node are still fast in their other direction.
-            for end in (node, link.peer) if link.mbit_s else ():
-                speeds[end] = max(speeds[end], link.mbit_s)
+            if link.mbit_s:
+                speeds[node] = max(speeds[node], link.mbit_s)
+                speeds[link.peer] = max(speeds[link.peer], link.mbit_s)
         # Among three nodes or fewer, a slow one slows most links, so its driver has to tell.
         usual = median(speeds.values() or [0])
         reported = max(interface.mbit_s for interface in self.interfaces.values())

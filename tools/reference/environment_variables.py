@@ -23,9 +23,13 @@ VARIABLES: dict[str, dict[str, str]] = {
         "the publisher of the dataset.",
         "HPCTRAIN_SITES": "A folder of site profiles. `--site NAME` searches this folder first, "
         "then `~/.config/hpctrain/sites`, and then the built-in profiles.",
+        "HPCTRAIN_NETWORK": "The interface or subnet of [the network between nodes]"
+        "(../guides/site-profiles.md#use-infiniband-or-choose-the-network-interface), such as "
+        "`eth1`. Separate several with commas. By default, a submitted job chooses the fastest.",
         "HPCTRAIN_HOST": "The network interface (such as `ib0`) or the address at which the other "
         "nodes connect to rank 0 to start NCCL or `torch.distributed`. By default, each node tries "
-        "the host name of rank 0 and then the IPv4 addresses of rank 0.",
+        "the host name of rank 0 and then its addresses. Gloo follows this variable, except to a "
+        "slower interface.",
         "HPCTRAIN_SYNC_BACKEND": "Set it to `mpi` if NCCL cannot connect your nodes. "
         "Synchronization rounds and custom exchanges on GPUs then pass "
         "through host memory. The default is `auto`.",

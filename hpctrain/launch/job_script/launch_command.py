@@ -40,7 +40,7 @@ def env_vars_for_ranks(job: BatchJob, site: Site) -> dict[str, str]:
 
 def _render_launcher(job: BatchJob, site: Site) -> list[str]:
     kind = find_launcher_kind(site)
-    words = [site.launcher]
+    words: list[str] = [site.launcher]
     if kind == "srun" and site.srun_mpi:
         words.append(f"--mpi={shell_quote(site.srun_mpi)}")
     words += [_render_placement(job, site), shell_join(site.launcher_flags)]

@@ -68,7 +68,6 @@ COMPAT_LAYERS = {
     "hpctrain.compat.stored_config": "runs",
     "hpctrain.compat.stored_times": "runs",
     "hpctrain.compat.stored_state": "state",
-    "hpctrain.compat.unlimited_batch_growth": "batch",
     "hpctrain.compat.zero_row_finder": "exchange",
 }
 """A module that translates stored runs belongs to the layer whose readers and types it uses."""
