@@ -237,7 +237,7 @@ def test_a_rank_may_arrive_three_minutes_late(first_import):
         (site.folder / "late.py").write_text(LATE_SCRIPT)
         code, output = site.mpirun("python", "late.py", first_import)
         assert (code, output.count("attached")) == (0, 2), output
-        assert ("may not have called hpctrain yet" in output) == (first_import == "mpi4py")
+        assert "may not have called hpctrain yet" in output
 
 
 def test_ranks_connect_if_only_one_has_started_mpi_itself():
@@ -272,7 +272,9 @@ def test_other_libraries_take_the_fast_network_and_name_a_firewall(mpi):
         ports.append("FI_TCP_PORT_HIGH_RANGE=21100")
         options = ["--max-failures=0", *(f"--env={text}" for text in ports)]
         job, _ = site.submit(site.config(), *options)
-        assert "the nodes cannot reach each other" in site.await_text(job, "attempt 1 ended")
+        # Intel MPI sends its first messages in MPI_Init, where late ranks would look the same.
+        ending = "MPI has not started" if mpi == "intel" else "the nodes cannot reach each other"
+        site.await_text(job, f"{ending}.*firewall")
 
 
 def test_a_pbs_job_takes_the_fast_network_and_names_a_firewall():

@@ -51,7 +51,7 @@ from hpctrain.transport.failure_detection.watchdog import (
 from hpctrain.transport.init_barrier import wait_until_mpi_is_initialized
 from hpctrain.transport.mpi.communicator import MpiCommunicator
 from hpctrain.transport.mpi.exit_channel import ExitChannel
-from hpctrain.transport.mpi.first_exchange import FirstExchange
+from hpctrain.transport.mpi.first_exchange import FirstExchange, warn_if_init_hangs
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import free_unused_mpi_resources
 from hpctrain.transport.mpich_ring import MpichRing
@@ -216,7 +216,12 @@ def _initialize_mpi(library: str, launcher_family: str, conf_files: Sequence[Pat
     openmpi_tuning.check_session_dir_owner(os.environ)
     if ring and launcher_family == "mpich":
         _claim_launcher_socket()
-    with openmpi_tuning.set_mca_params_in_env(tuning):
+    # Of the first two ranks, at least one is not the late one.
+    warns = detect_launcher_from_env().rank <= 1 and not is_single_node()
+    with (
+        openmpi_tuning.set_mca_params_in_env(tuning),
+        warn_if_init_hangs() if warns else nullcontext(),
+    ):
         MPI.Init_thread(MPI.THREAD_MULTIPLE)  # the reducers call MPI from background threads
     # Open MPI 5 crashes if a message reaches a rank that is still in MPI_Init, and under these
     # launchers the ranks leave it at different times.

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import NoReturn
 
@@ -30,6 +32,10 @@ _LARGE_BYTES = 20_000
 """More than a jumbo frame holds, and less than libraries send without a handshake."""
 _LARGE_WARNING_S = 5.0
 """Time after which a missing large message is reported. Open MPI may abort a few seconds later."""
+_WARNING_S = 60.0
+_WAIT_AND_PRINT = """import select, sys
+if not select.select([sys.stdin], [], [], float(sys.argv[1]))[0]:
+    print(sys.argv[2], file=sys.stderr)"""
 _GREETING_TAG = 32_123
 _BYSTANDER_S = 10.0
 """Extra time in collectives, so that the ranks at a broken link report it first."""
@@ -47,6 +53,24 @@ _WRONG_MTU = (
 )
 
 
+@contextmanager
+def warn_if_init_hangs() -> Iterator[None]:
+    """Warn if the block, MPI_Init, takes a minute. Some libraries send their first messages there.
+
+    It cannot end the job, because MPI_Init also waits for late ranks. No Python thread runs during
+    that call, so another process keeps the time, until its input is closed.
+    """
+    text = (
+        f"hpctrain: warning: MPI has not started on {socket.gethostname()} after {_WARNING_S:.0f} "
+        f"s. A rank may not have called hpctrain yet. If all have: {_BLOCKED}"
+    )
+    argv = [sys.executable, "-I", "-S", "-c", _WAIT_AND_PRINT, str(_WARNING_S), text]
+    with ExitStack() as stack:
+        with suppress(OSError):  # the training must not depend on this process
+            stack.enter_context(subprocess.Popen(argv, stdin=subprocess.PIPE))
+        yield
+
+
 class FirstExchange:
     """Makes the ranks' first messages, and ends this rank with code 71 if they do not arrive.
 
@@ -62,7 +86,7 @@ class FirstExchange:
     ) -> None:
         self._interfaces = interfaces
         self._has_limit = limit_s is not None
-        self._limit_s = limit_s or 60.0
+        self._limit_s = limit_s or _WARNING_S
         self._have_arrived = have_arrived
         self._caller = threading.current_thread()
         self._allows_threads = MPI.Query_thread() == MPI.THREAD_MULTIPLE
