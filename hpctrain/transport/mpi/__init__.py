@@ -144,8 +144,6 @@ def start(*, has_time_limit: bool = True) -> MpiCommunicator:
     _MpiState.guard.install_excepthooks()
     report_crashes()
     _MpiState.heartbeat = NodeFailureDetector(world, _abort_on_node_loss)
-    if world.rank == 0 and world.topology.n_nodes > 1:
-        _log_network(_MpiState.heartbeat.note)
     # These run in reverse order, and before `_finalize_mpi`, which was registered earlier.
     exit_handlers.register(lambda: _MpiState.after_end())
     exit_handlers.register(_MpiState.guard.wait_for_others_at_exit)
@@ -171,7 +169,12 @@ def _duplicate_world(
     return FirstExchange(_MpiState.interfaces, limit_s, have_arrived=have_arrived).connect()
 
 
-def _log_network(heartbeat_problem: str) -> None:
+def _log_network() -> None:
+    """On rank 0 of several nodes, name their network, and warn if no heartbeat crosses it."""
+    world = _MpiState.world
+    if world is None or world.rank != 0 or world.topology.n_nodes == 1:
+        return
+    heartbeat_problem = _MpiState.heartbeat.note if _MpiState.heartbeat else ""
     warn_user(f"network between nodes: {network_choice.describe_network(_MpiState.interfaces)}")
     if heartbeat_problem:
         warn_user(
@@ -284,11 +287,14 @@ def _make_world_communicator(comm: MPI.Intracomm) -> MpiCommunicator:
 def free_previous_communicators() -> None:
     """Free the MPI communicators and shared memory left by earlier training runs of this process.
 
-    Call it whenever a training run starts. Collective over all ranks.
+    Call it whenever a training run starts. The first call logs the network instead, so that
+    commands which do not train stay quiet. Collective over all ranks.
     """
     assert _MpiState.comm is not None, "mpi.start() comes first"
     if _MpiState.has_trained:
         free_unused_mpi_resources(_MpiState.comm)
+    else:
+        _log_network()
     _MpiState.has_trained = True
 
 
