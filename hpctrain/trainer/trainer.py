@@ -62,7 +62,7 @@ class Trainer:
         ctx = self.ctx
         evaluator = self.evaluator
         early_stopping = self.evaluator.early_stopping
-        run_validation_sanity_check(ctx, early_stopping, max_samples=2)
+        run_validation_sanity_check(ctx, early_stopping, max_samples=8)
         activities = ctx.run_manager.activities
         activities.end_loading(ctx.device)
         profiler = ctx.run_manager.profiler

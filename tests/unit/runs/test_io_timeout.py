@@ -28,6 +28,7 @@ WATCHED = {
     "exchange/bucket_pipeline.py",  # sums between ranks: trainer's watchdog looks after them
     "transport/horovod_reducer.py",
     "transport/mpi_reducer.py",
+    "transport/mpi/first_exchange.py",  # a timer ends or reports each of its waits
     "transport/polling.py",  # takes the place of MPI's blocking wait for such a sum
     "transport/threads/rank_thread_scheduler.py",  # a tool of tests, which have a limit each
     "transport/failure_detection/watchdog.py",  # its thread sleeps for a heartbeat at most
