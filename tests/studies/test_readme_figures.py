@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from statistics import mean, median
 
 import pytest
 
-from benchmarks.convergence import distilgpt2, full_times, slow_links_report
+from benchmarks.convergence import distilgpt2, full_times, slow_links_report, topk_adamw
+from benchmarks.figures import format_rate
 from benchmarks.speed import (
     custom_loop,
     node_scaling,
@@ -56,24 +58,30 @@ def test_the_table_of_short_steps_is_that_of_the_stored_results():
     assert short_step.format_table(results) in OVERHEAD.read_text()
 
 
-def test_the_readme_quotes_the_stored_comparisons():
-    """The README rounds to ten seconds, because finer differences are noise."""
-    methods = ("hpctrain", "powersgd", "horovod16")
-    runs = distilgpt2.read_fine_tunings()
-    loss = distilgpt2.target_loss(runs)
-    seconds = [[distilgpt2.seconds_to_loss(runs[method], loss) for method in methods]]
-    accuracies = set()
+def test_the_readme_quotes_only_comparisons_beyond_the_noise():
+    """The ranges of three seeds must not overlap, and the medians must differ by over a quarter."""
+    expected = []
     for rate in full_times.RATES:
         runs = full_times.read_whole_runs(rate)
-        seconds.append([median(run["step_s"] for run in runs[method]) for method in methods])
-        accuracies |= {f"{mean(run['accuracy'] for run in runs[m]):.0%}" for m in methods}
-    expected = [[f"{round(s, -1):.0f} s" if s else "not reached" for s in row] for row in seconds]
+        seconds = {method: [run["step_s"] for run in runs[method]] for method in runs}
+        for peer in ("powersgd", "horovod16"):
+            pair = seconds["hpctrain"], seconds[peer]
+            faster, slower = sorted(pair, key=median)
+            if max(faster) < min(slower) and median(slower) > 1.25 * median(faster):
+                cells = [f"{median(s):.0f} s ({min(s):.0f} to {max(s):.0f})" for s in pair]
+                accuracy = mean(run["accuracy"] for run in runs["hpctrain"])
+                expected.append(" | ".join([f"{accuracy:.0%} accuracy", format_rate(rate), *cells]))
 
     _, *rows = re.findall(r"^\| (.*) \|$", (ROOT / "README.md").read_text(), re.M)
-    assert [row.split(" | ")[-3:] for row in rows] == expected
-    assert f"loss {loss:.2f}" in rows[0]
-    (accuracy,) = accuracies
-    assert f"{accuracy} accuracy" in rows[1]
+    assert [row.partition("), ")[2] for row in rows] == expected
+
+
+def test_the_readmes_claim_on_many_nodes_is_that_of_the_stored_runs():
+    by_nodes = topk_adamw.read_gpt_ratios()["topk"]
+    losses, shares = zip(*(seed for seeds in by_nodes.values() for seed in seeds), strict=True)
+    readme = (ROOT / "README.md").read_text()
+    assert f"within {max(losses) - 1:.0%} of dense training's loss on up to {max(by_nodes)}" in readme
+    assert f"with under {math.ceil(100 * max(shares))}% of the bytes" in readme
 
 
 @pytest.mark.parametrize(
