@@ -268,13 +268,12 @@ def test_other_libraries_take_the_fast_network_and_name_a_firewall(mpi):
         assert_gradients_took_the_fast_network(site)
 
         site.set_firewall("tcp dport 21000-21100")
-        ports = ["MPIR_CVAR_CH3_PORT_RANGE=21000:21100", "FI_TCP_PORT_LOW_RANGE=21000"]
-        ports.append("FI_TCP_PORT_HIGH_RANGE=21100")
+        ports = ["MPIR_CVAR_CH3_PORT_RANGE=21000:21100"]
+        if mpi == "intel":
+            ports = ["FI_TCP_PORT_LOW_RANGE=21000", "FI_TCP_PORT_HIGH_RANGE=21100"]
         options = ["--max-failures=0", *(f"--env={text}" for text in ports)]
         job, _ = site.submit(site.config(), *options)
-        # Intel MPI sends its first messages in MPI_Init, where late ranks would look the same.
-        ending = "MPI has not started" if mpi == "intel" else "the nodes cannot reach each other"
-        site.await_text(job, f"{ending}.*firewall")
+        site.await_text(job, "the nodes cannot reach each other.*firewall.*attempt 1 ended")
 
 
 def test_a_pbs_job_takes_the_fast_network_and_names_a_firewall():

@@ -80,7 +80,9 @@ def test_the_readmes_claim_on_many_nodes_is_that_of_the_stored_runs():
     by_nodes = topk_adamw.read_gpt_ratios()["topk"]
     losses, shares = zip(*(seed for seeds in by_nodes.values() for seed in seeds), strict=True)
     readme = (ROOT / "README.md").read_text()
-    assert f"within {max(losses) - 1:.0%} of dense training's loss on up to {max(by_nodes)}" in readme
+    assert (
+        f"within {max(losses) - 1:.0%} of dense training's loss on up to {max(by_nodes)}" in readme
+    )
     assert f"with under {math.ceil(100 * max(shares))}% of the bytes" in readme
 
 

@@ -55,7 +55,7 @@ _WRONG_MTU = (
 
 @contextmanager
 def warn_if_init_hangs() -> Iterator[None]:
-    """Warn if the block, MPI_Init, takes a minute. Some libraries send their first messages there.
+    """Warn if the block, MPI_Init, takes a minute. A library may send its first messages there.
 
     It cannot end the job, because MPI_Init also waits for late ranks. No Python thread runs during
     that call, so another process keeps the time, until its input is closed.
@@ -95,6 +95,8 @@ class FirstExchange:
         self._neighbors = sorted({(self._rank + step) % self._size for step in (-1, 1)})
         self._receives: dict[int, MPI.Request] = {}
         """The pending message of each neighbor, from which a timeout learns who is silent."""
+        self._connecting_to: int | None = None
+        """Set during a send, which in Intel MPI blocks all calls until the peer is connected."""
 
     @contextmanager
     def connect(self) -> Iterator[MPI.Intracomm]:
@@ -125,12 +127,12 @@ class FirstExchange:
         greets = self._have_arrived
         peers = self._neighbors if greets else []
         greetings = {rank: world.Irecv(bytearray(1), rank, _GREETING_TAG) for rank in peers}
-        sends = [world.Isend(bytes(1), rank, _GREETING_TAG) for rank in peers]
         self._receives = dict(greetings)
         with (
             _call_if_slow(self._limit_s, self._end_if_a_neighbor_is_silent),
             self._watch(collective_s, _BLOCKED),
         ):
+            sends = self._send(world, bytes(1), peers, _GREETING_TAG)
             comm = world.Dup()
         self._have_arrived = True
 
@@ -147,14 +149,26 @@ class FirstExchange:
         """Send a message to the neighbors, and return theirs, which have the same size."""
         buffers = {rank: bytearray(len(message)) for rank in self._neighbors}
         self._receives = {rank: comm.Irecv(buffer, rank) for rank, buffer in buffers.items()}
-        sends = [comm.Isend(message, rank) for rank in self._neighbors]
+        sends = self._send(comm, message, self._neighbors)
         while self._list_silent_neighbors():
             time.sleep(0.001)
         MPI.Request.Waitall([*self._receives.values(), *sends])
         self._receives = {}
         return buffers
 
+    def _send(
+        self, comm: MPI.Intracomm, message: bytes, ranks: Sequence[int], tag: int = 0
+    ) -> list[MPI.Request]:
+        sends = []
+        for rank in ranks:
+            self._connecting_to = rank
+            sends.append(comm.Isend(message, rank, tag))
+        self._connecting_to = None
+        return sends
+
     def _list_silent_neighbors(self) -> list[int]:
+        if (rank := self._connecting_to) is not None:
+            return [rank]
         if threading.current_thread() is not self._caller and not self._allows_threads:
             return []
         return [rank for rank, receive in self._receives.items() if not receive.Get_status()]
