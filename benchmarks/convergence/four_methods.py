@@ -46,10 +46,16 @@ def train(variant: str, settings: list[str], seed: int, nodes: int) -> Result:
     return whole_runs.train_to_end(whole_runs.load_example(example, keys, seed), nodes)
 
 
+def read_latest_runs(log: Path) -> list[Result]:
+    """Return the last stored run of each variant, setting, number of nodes and seed."""
+    runs = whole_runs.read_results(log)
+    return list({(r["variant"], *r["settings"], r["nodes"], r["seed"]): r for r in runs}.values())
+
+
 def print_table() -> None:
     """Print the means of the stored trainings."""
     cases = defaultdict(list)
-    for run in whole_runs.read_results(LOG):
+    for run in read_latest_runs(LOG):
         purpose = "result:" if run["seed"] in SEEDS else "tuning:"
         nodes = [] if run["variant"] == "dense" else [f"on {run['nodes']} nodes"]
         cases[" ".join([purpose, run["variant"], *nodes, *run["settings"]])].append(run)
@@ -64,7 +70,7 @@ def print_table() -> None:
 
 def draw(results: Path) -> Figure:
     """Plot each reported seed's accuracy against its share of dense training's traffic."""
-    runs = whole_runs.read_results(results / LOG.name)
+    runs = read_latest_runs(results / LOG.name)
     runs = [run for run in runs if run["seed"] in SEEDS and not run["settings"]]
     # Dense training computes the same on any number of nodes, and its traffic grows as nodes - 1.
     dense = [run for run in runs if run["variant"] == "dense"]
