@@ -56,6 +56,7 @@ LAYERS = [
     "atomic_file",
     "units",
     "errors",
+    "redaction",
     "compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""

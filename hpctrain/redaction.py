@@ -1,0 +1,293 @@
+"""Decides what is a secret, and masks secrets in texts, nested settings and command lines.
+
+`is_secret` makes the decision. The other functions only find the names and values to ask it about.
+A false alarm does harm too, because masked settings are compared to tell experiments apart.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+MASK = "REDACTED-BY-HPCTRAIN"
+"""Stands for every secret. It needs no quoting in a shell, a URL or HTML."""
+
+# These patterns describe the last word of a name, and the word before it.
+_PASSWORD_WORD = re.compile(
+    r"\w*(password|passwd|passphrase)s?|\w*secrets?|credentials?|creds|authorization|cookie"
+)
+_TOKEN_WORD = re.compile(r"token|auth|pat|bearer")
+_KEY_WORD = re.compile(r"key|pass|pwd|pw|sig|signature")
+_SERVICE = (
+    "access|account|api|auth|aws|azure|bearer|client|comet|db|encryption|ftp|gh|github|gitlab|hf|"
+    "hub|huggingface|kaggle|license|login|mlflow|neptune|oauth|openai|private|proxy|refresh|sas|"
+    "secret|security|signing|slack|smtp|ssh|subscription|tracking|wandb"
+)
+_SERVICE_WORD = re.compile(_SERVICE)
+_JOINED_WORDS = re.compile(rf"({_SERVICE})(key|token|pass)s?")
+_MODELING_WORD = re.compile(
+    "bos|cache|class|cls|column|end|eos|group|id|image|index|input|label|mask|metric|next|output|"
+    "pad|padding|per|placeholder|primary|public|sep|sort|special|split|start|stop|target|text|unk"
+)
+_SWITCH_WORD = re.compile("ask|has|is|no|prompt|require|skip|use|with|without")
+_TRAILING_WORD = re.compile(r"\d+|b64|base64|dev|hex|prod|read|str|string|value|write")
+
+# These patterns describe a value.
+_NO_VALUE = re.compile(
+    rf"|true|false|yes|no|on|off|none|null|auto|[01]|\.\.\.|{MASK}"
+    r"|(?-i:\$[A-Z_][A-Z_\d]*)|\$[{(].*",  # a reference to a variable, or a command's output
+    re.IGNORECASE,
+)
+_NUMBER = re.compile(r"[-+]?\d{1,9}(\.\d*)?(e[-+]?\d+)?", re.IGNORECASE)
+_PATH = re.compile(r"(~|\.\.?)?/[\w./-]*|[\w./-]+\.[a-z][a-z\d]{0,6}")
+_TEXT_TOKEN = re.compile(
+    r"[<\[].*[>\]]|\W+|.|bos|bpe|byte|char|cls|eos|first|last|mask|mean|pad|sep|subword|unk|word"
+)
+_RANDOM_PART = re.compile(
+    r"(?<![^\W_])(?=[^\W_]{12})(?=[^\W_]*\d)\d*[^\W\d_]"  # a long mix of letters and digits
+    r"|[^\W_]{24}|[\da-f]{8}(-[\da-f]{4}){3}"
+)
+_ISSUED_SECRET = re.compile(
+    r"""(?<![A-Za-z\d])(?:
+        hf_(?![a-z]{1,29}(?![A-Za-z\d]))[A-Za-z\d]{20,}
+        | (?:gh[oprsu]_|github_pat_|glpat-|wandb_v1_|xox[abprs]-|AIza)[\w-]{20,}
+        | sk-(?=[\w-]{0,60}[A-Za-z\d]{16})[\w-]{20,}
+        | A[KS]IA[A-Z\d]{16}\b
+        | dapi[\da-f]{32}
+        | eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]*
+        | (?<=Bearer\ )(?=[\w.~+/-]{0,60}\d|[\w.~+/-]{16})[\w.~+/=-]{8,}
+        | (?<=hooks\.slack\.com/services/)[\w/-]+
+        | (?<=wandb\ login\ )[\da-f]{40}
+        | -----BEGIN[A-Z ]*PRIVATE\ KEY-----[\s\S]*?(?:-----END[A-Z ]*-----|\Z)
+    )""",
+    re.VERBOSE,
+)
+"""Matches the formats in which services issue their tokens and keys."""
+
+# These patterns find names and values in a text.
+_NAME_HINT = re.compile("pass|pw|secret|cred|auth|cookie|token|pat|bearer|key|sig", re.IGNORECASE)
+_NAME = re.compile(
+    r"""(?<![\w.-])(?P<name>[\w.-]{1,200})(?P<joint>(?:\\?["'])?[ \t]*[=:][ \t]*|[ \t]+)"""
+)
+_END_OF_VALUE = r"[,;&]\s*[\w.-]+="
+_VALUE_IN_TEXT = re.compile(
+    rf"""'"'"'(?P<shell>[^'\n]*) | \\"(?P<json>[^\\\n]*)
+    | "(?P<double>(?:\\.|[^"\\\n])*) | '(?P<single>[^'\n]*)
+    | (?P<bare>(?:(?!{_END_OF_VALUE})[^\s"'`])*[^\s"'`,;&:.)}}\]])""",
+    re.VERBOSE,
+)
+_ASSIGNMENT = re.compile(rf"([\w.+-]+)=((?:(?!{_END_OF_VALUE}).)*)", re.DOTALL)
+_CODE = re.compile(r"[\[{(].*|[A-Za-z_.]+[(\[].*|(args|cfg|config|self)\.\w+")
+_LOGIN = re.compile(
+    r"""(?<=://)(?P<user>[^\s/:@"']*)
+    (?::(?!\d*/)(?P<password>[^\s/"]*|[^\s@"',]*))?@(?!sha256:)""",
+    re.VERBOSE,
+)
+_URL_QUERY = re.compile(r"""://[^\s?"'<>]{0,2000}\?(?P<query>[^\s"'<>#]+)""")
+_SIGNATURE = re.compile(r"(?:^|[&;])(?:x-\w+-)?(?:sig|signature)=", re.IGNORECASE)
+_SIGNING_FIELD = re.compile(
+    r"(?:^|[&;])(?:x-(?:amz|goog)-[\w-]+|sig|signature|expires|policy|key-pair-id|awsaccesskeyid"
+    r"|googleaccessid|s[et]|sk\w{1,3})=(?P<value>[^&]+)",
+    re.IGNORECASE,
+)
+"""Matches the fields of a signed URL that change when it is signed again."""
+
+_MIN_REMEMBERED_LENGTH = 6
+_remembered: set[str] = set()
+
+
+def is_secret(name: str, value: object) -> bool:
+    """Return True if a value is a token, a key or a password. Pure.
+
+    The less a name says, the more the value must look like a secret: any `password` is one, but a
+    `key` only if it looks random.
+
+    Args:
+        name: The name of a setting, an option or a variable, such as "model.args.token",
+            "--api-key" or "HF_TOKEN"; "" if the value has none.
+        value: A single value. Only a text or an integer can be a secret.
+    """
+    if not isinstance(value, str | int) or _NO_VALUE.fullmatch(text := str(value)):
+        return False
+    if _ISSUED_SECRET.fullmatch(text):
+        return True
+    table, qualifier, word = _split_name(name)
+    if _PASSWORD_WORD.fullmatch(word):
+        return True
+    is_token = bool(_TOKEN_WORD.fullmatch(word))
+    if not is_token and not _KEY_WORD.fullmatch(word):
+        return False
+    if _SERVICE_WORD.fullmatch(qualifier or table):
+        return True
+    is_plain = any(pattern.fullmatch(text) for pattern in (_NUMBER, _PATH, _TEXT_TOKEN))
+    if is_plain or _MODELING_WORD.fullmatch(qualifier):
+        return False
+    if is_token and not qualifier:
+        return True
+    if name.isupper() and len(text) >= 8:  # environment variables rarely name a model's parts
+        return True
+    return bool(_RANDOM_PART.search(text))
+
+
+def _split_name(name: str) -> tuple[str, str, str]:
+    """Return the last word of a name's table, and its own last two words; "" for a missing one."""
+    table, _, own = name.rpartition(".")
+    words = []
+    for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", own):
+        joined = _JOINED_WORDS.fullmatch(word.lower())
+        words += joined.groups() if joined else [word.lower()]
+    while words and _TRAILING_WORD.fullmatch(words[-1]):
+        words.pop()
+    qualifier, word = ["", "", *words][-2:]
+    return table.rpartition(".")[2].lstrip("-+").lower(), qualifier, word
+
+
+def _takes_value(option: str) -> bool:
+    """Return True for an option, unless it is named like a switch, as --use-auth-token is."""
+    first_word = re.split("[-_]", option.lstrip("-"))[0]
+    return option.startswith("-") and "=" not in option and not _SWITCH_WORD.fullmatch(first_word)
+
+
+def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
+    """Yield the start and the end of each secret in a text. They may overlap."""
+    for issued in _ISSUED_SECRET.finditer(text):
+        yield issued.span()
+    for login in _LOGIN.finditer(text):
+        if is_secret("password", login["password"]):
+            yield login.span("password")
+        elif not login["password"] and is_secret("key", login["user"]):
+            yield login.span("user")
+    for url in _URL_QUERY.finditer(text):
+        if _SIGNATURE.search(url["query"]):
+            start = url.start("query")
+            for field in _SIGNING_FIELD.finditer(url["query"]):
+                yield start + field.start("value"), start + field.end("value")
+    for named in _NAME.finditer(text):
+        if _NAME_HINT.search(named["name"]) and (span := _find_value_after(named)):
+            yield span
+
+
+def _find_value_after(named: re.Match[str]) -> tuple[int, int] | None:
+    """Return the position of the value after a name in a text, if it is a secret."""
+    found = _VALUE_IN_TEXT.match(named.string, named.end())
+    if not found or not found.lastgroup:
+        return None
+    name, joint, value = named["name"], named["joint"].strip(), found[found.lastgroup]
+    if not joint and (not _takes_value(name) or value.startswith("-")):
+        return None
+    if found.lastgroup == "bare":  # it may be a sentence's next word, or a traceback's source code
+        is_prose = joint.endswith(":") and (value.isalpha() or _NUMBER.fullmatch(value))
+        if is_prose or value == name or _CODE.fullmatch(value):
+            return None
+    return found.span(found.lastgroup) if is_secret(name, value) else None
+
+
+def _find_in_value(name: str, value: str) -> Iterator[tuple[int, int]]:
+    """Yield the positions of the secrets in one setting or argument, whose end is known."""
+    if is_secret(name, value):
+        yield 0, len(value)
+        return
+    yield from _find_in_text(value)
+    start = 0
+    while assignment := _ASSIGNMENT.match(value, start):  # as in --set=model.args.token=VALUE
+        key, rest = assignment[1], assignment[2]
+        is_shell_line = not start and key.isidentifier() and " " in rest
+        if not is_shell_line and is_secret(key, rest.strip("\"'")):
+            yield assignment.span(2)
+        start = assignment.start(2)
+
+
+def _mask(text: str, spans: Iterator[tuple[int, int]]) -> str:
+    parts = []
+    position = 0
+    for start, end in sorted(spans):
+        if start >= position:
+            parts += [text[position:start], MASK]
+        position = max(position, end)
+    return "".join([*parts, text[position:]])
+
+
+def redact_text(text: str) -> str:
+    """Mask the secrets that a text shows by their names, their formats or a URL. Pure."""
+    return _mask(text, _find_in_text(text))
+
+
+def redact_settings(value: Any, name: str = "") -> Any:
+    """Return a copy of a value, or of nested mappings and lists, with its secrets masked. Pure.
+
+    Args:
+        value: The settings.
+        name: Their dotted name, if they have one.
+    """
+    if isinstance(value, Mapping):
+        # Every entry of a table such as `credentials` is secret, whatever its own name.
+        inherits = _PASSWORD_WORD.fullmatch(_split_name(name)[2])
+        return {
+            key: redact_settings(item, name if inherits else f"{name}.{key}".lstrip("."))
+            for key, item in value.items()
+        }
+    if isinstance(value, list | tuple):
+        return [redact_settings(item, name) for item in value]
+    if isinstance(value, str):
+        return _mask(value, _find_in_value(name, value))
+    return MASK if is_secret(name, value) else value
+
+
+def redact_arguments(argv: Sequence[str]) -> list[str]:
+    """Mask the secrets of a command line, so that a renewed one changes nothing. Pure."""
+    redacted = []
+    for previous, argument in zip(("", *argv), argv, strict=False):
+        is_value = _takes_value(previous) and not argument.startswith("--")
+        redacted.append(redact_settings(argument, previous if is_value else ""))
+    return redacted
+
+
+def remember_secrets(value: Any, redacted: Any) -> None:
+    """Make `redact_output` mask the secrets of some settings wherever they appear.
+
+    A library's error message may quote a password without saying that it is one.
+
+    Args:
+        value: A value, or nested mappings and lists.
+        redacted: The same with its secrets masked.
+    """
+    if value == redacted:
+        return
+    if isinstance(value, Mapping):
+        for key, item in value.items():
+            remember_secrets(item, redacted[key])
+    elif isinstance(value, list | tuple):
+        for item, masked in zip(value, redacted, strict=True):
+            remember_secrets(item, masked)
+    elif isinstance(value, str):
+        pattern = "(.*)".join(map(re.escape, redacted.split(MASK)))
+        found = re.fullmatch(pattern, value, re.DOTALL)
+        if not found:
+            return
+        for part in found.groups():
+            secret = part.strip("\"'")
+            if len(secret) >= _MIN_REMEMBERED_LENGTH and not _NUMBER.fullmatch(secret):
+                _remembered.add(secret)
+
+
+@functools.cache
+def _remember_secrets_of_process() -> None:
+    remember_secrets(sys.argv, redact_arguments(sys.argv))
+    variables = dict(os.environ)
+    remember_secrets(variables, redact_settings(variables))
+
+
+def redact_output(text: str) -> str:
+    """Mask a text for a log or a terminal: as `redact_text` does, and every known secret too.
+
+    Known are those of this process's arguments and environment, and those that were remembered.
+    """
+    _remember_secrets_of_process()
+    for secret in sorted(_remembered, key=len, reverse=True):
+        if secret in text:
+            text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
+    return redact_text(text)
