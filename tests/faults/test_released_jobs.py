@@ -66,7 +66,7 @@ def run_with_pbs(fakes: FakePrograms, work: Path) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize(
-    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"]
+    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"]
 )
 @pytest.mark.parametrize(("scheduler", "run"), [("slurm", run_with_slurm), ("pbs", run_with_pbs)])
 def test_a_released_job_script_trains_and_reads_the_result(
@@ -80,7 +80,7 @@ def test_a_released_job_script_trains_and_reads_the_result(
     assert (status["state"], status["step"]) == ("complete", 4)
 
 
-@pytest.fixture(params=["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"])
+@pytest.fixture(params=["0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0"])
 def stopped_job(request: pytest.FixtureRequest, fakes: FakePrograms, tmp_path: Path) -> Path:
     """The working directory of a job with `--checkpoints` that a release stopped after step 14."""
     release = RELEASED / request.param

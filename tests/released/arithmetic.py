@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from safetensors.torch import load_file
 from torch.nn import functional as F
 
 
@@ -48,3 +49,12 @@ def processor() -> str:
 def rounds_alike(expected: dict[str, Any]) -> bool:
     """Whether results are to be those of `expected.json` to the last bit."""
     return (expected["arithmetic"], expected.get("processor")) == (fingerprint(), processor())
+
+
+def hash_weights(run: Path) -> str:
+    """A hash of the tensors in the model file of a complete run."""
+    digest = hashlib.sha256()
+    for name, tensor in sorted(load_file(run / "model.safetensors").items()):
+        digest.update(name.encode())
+        digest.update(tensor.flatten().view(torch.uint8).numpy().tobytes())
+    return digest.hexdigest()
