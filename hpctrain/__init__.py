@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from hpctrain.compat.moved_names import MovedNameFinder
 
-__version__ = "0.11.0"
+__version__ = "0.12.0.dev0"
 __all__ = [
     "__version__",
     "attach",
