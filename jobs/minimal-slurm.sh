@@ -9,15 +9,15 @@
 #SBATCH --open-mode=append
 source .venv/bin/activate || exit  # your modules and environment
 export OMP_NUM_THREADS=$SLURM_CPUS_PER_TASK
-out=runs/my
+hpctrain_out=runs/my  # the prefix keeps it apart from your program's variables
 
 trap 'cancelled=yes' TERM  # scancel; after a preemption SLURM requeues the job itself
 srun --mpi=pmix --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --wait=30 \
-    hpctrain train my.toml --out="$out" --resume=auto
+    hpctrain train my.toml --out="$hpctrain_out" --resume=auto
 code=$?
 
 # 75: stopped early with a checkpoint. `hpctrain stop` leaves the file STOP. At most 20 attempts.
-if [[ $code = 75 && -z $cancelled && ! -e $out/STOP && ${SLURM_RESTART_COUNT:-0} -lt 19 ]]; then
+if [[ $code = 75 && -z $cancelled && ! -e $hpctrain_out/STOP && ${SLURM_RESTART_COUNT:-0} -lt 19 ]]; then
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit "$code"

@@ -45,7 +45,8 @@ prepare_container() {
 # The node's first rank unpacks the image, and its last rank removes the folder.
 run_unpacked() {
     trap : TERM
-    local folder=$1 image=$2
+    # With +x, the rank still inherits variables that have the names of these local ones.
+    local +x folder=$1 image=$2
     shift 2
     (umask 077 && mkdir -p "$folder") || exit "$EXIT_CANNOT_WRITE"
     [[ -O $folder && ! -L $folder ]] || exit "$EXIT_CANNOT_WRITE"
@@ -56,7 +57,7 @@ run_unpacked() {
         # Remove the copies that killed jobs have left behind: nobody holds their locks.
         find "${folder%/*}" -maxdepth 1 -name "hpctrain-image.*" -type d -uid "$UID" -mmin +10 \
             -exec flock --nonblock {}/users rm -rf {} ";"
-        local build=("$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image")
+        local +x build=("$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image")
         if [ ! -e "$folder/image" ] && ! env {APPTAINER,SINGULARITY}_TMPDIR="$folder" "${build[@]}"
         then
             echo "$HOSTNAME: cannot unpack $image in $folder: no checkpoint on preemption" >&2
@@ -69,7 +70,7 @@ run_unpacked() {
     export OMPI_MCA_btl_vader_single_copy_mechanism=none MPIR_CVAR_CH4_CMA_ENABLE=0
 
     # Subtract the time of the unpacking from hpctrain's --walltime, which precedes any `--`.
-    local word rank_command=() elapsed_s=$SECONDS
+    local +x word rank_command=() elapsed_s=$SECONDS
     for word; do
         [ "$word" != -- ] || elapsed_s=''
         if [[ -n $elapsed_s && $word = --walltime=* ]]; then

@@ -100,7 +100,7 @@ make_session_directories() {
 run_daemon() {
     # Such a daemon would outlive this shell.
     [[ $* != *--daemonize* ]] || exec "${block_term[@]}" "$@"
-    local session_dir daemon_code
+    local +x session_dir daemon_code  # with +x, the ranks still inherit variables of these names
     mkdir -p "${TMPDIR:-/tmp}"
     session_dir=$(mktemp -dt mpi-own.XXXXXX) || exit "$EXIT_CANNOT_WRITE"
     # The first node's directory arrives in these variables, and among the arguments.

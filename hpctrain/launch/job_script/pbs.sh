@@ -105,5 +105,5 @@ requeue() {
         options=(-J "$array_index-$((array_index + 1)):2")
     fi
     local variables="HPCTRAIN_ATTEMPT=$((attempt + 1)),HPCTRAIN_SUCCEEDS=$job_id"
-    qsub "${options[@]}" -v "$variables" "$job_script"
+    run_with_inherited_variables qsub "${options[@]}" -v "$variables" "$job_script"
 }

@@ -6,7 +6,7 @@ written only if the job needs it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from hpctrain.errors import UsageError
@@ -16,7 +16,11 @@ from hpctrain.launch.job_script.launch_command import (
     find_launcher_kind,
     render_launch_command,
 )
-from hpctrain.launch.job_script.restart_logic import END_OF_USER_PART, read_restart_logic
+from hpctrain.launch.job_script.restart_logic import (
+    END_OF_USER_PART,
+    list_setting_names,
+    read_restart_logic,
+)
 from hpctrain.launch.job_spec import BatchJob, disambiguate_path_arg, shell_join, shell_quote
 from hpctrain.launch.site_profile import Site
 
@@ -191,7 +195,7 @@ def _render_environment(job: BatchJob, site: Site, scheduler: SchedulerLines) ->
     else:
         lines += _render_search_paths(job)
     given = env_vars_for_ranks(job, site)
-    lines += [f"export {name}={shell_quote(value)}" for name, value in given.items()]
+    lines += _render_given_variables(given)
 
     defaults = {
         "OMP_NUM_THREADS": scheduler.threads,
@@ -205,6 +209,18 @@ def _render_environment(job: BatchJob, site: Site, scheduler: SchedulerLines) ->
     if find_launcher_kind(site) == "mpich" and site.placement is None:
         lines.append("export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=0  # or Intel MPI ignores -ppn")
     return [*lines, *scheduler.after_setup]
+
+
+def _render_given_variables(given: Mapping[str, str]) -> list[str]:
+    """Return the lines that pass the variables of the site profile and of --env to the ranks."""
+    settings = list_setting_names()
+    entries = {name: f"{name}={shell_quote(value)}" for name, value in given.items()}
+    lines = [f"export {entry}" for name, entry in entries.items() if name not in settings]
+    if clashing := " ".join(entry for name, entry in entries.items() if name in settings):
+        lines.append(
+            f"program_variables=({clashing})  # an export would change this job's settings"
+        )
+    return lines
 
 
 def _render_search_paths(job: BatchJob) -> list[str]:

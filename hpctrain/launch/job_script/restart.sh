@@ -21,10 +21,18 @@ EXIT_CONFIG=78
 EXIT_SIGNAL=128  # plus the number of the signal
 EXIT_TERMINATED=143
 
+# The variables that the user's part of a job script assigns.
+_SETTINGS=(out state code ranks_per_node cpus_per_rank signal_lead_s after_stop max_attempts
+    count_all max_failures retry_errors seeds seed variant overrides restart_logic)
+_OPTIONAL_SETTINGS=(train_nodes min_nodes gpus_used own_checkpoints watch_output max_probes probe_s
+    job_script mpi_family hpctrain_command sharens may_be_preempted limit_s array_index all_cores
+    host_source program_variables warned terminated)
+
 # ---- The whole job
 
 # Runs attempts until the job is over, and returns the exit code of the last one.
 run_job() {
+    set_aside_inherited_variables < <(env -0)
     terminated=${terminated-}  # "yes" once SIGTERM has arrived
     warned=${warned-}  # "yes" once the scheduler has announced the job's end
     made_stop_file=''
@@ -42,7 +50,6 @@ run_job() {
     [[ $BASH_VERSION = 4.[0-3].* ]] || set -u
 
     find_setup_exports
-    set_aside_inherited_variables
     identify_job
     read_settings
     # A job that this job submits must not inherit these.
@@ -59,22 +66,49 @@ run_job() {
     return "$rc"
 }
 
-# Keeps inherited variables that have the names of settings for the ranks, and for them alone.
+# Sets the array `shadowed` to the NAME=VALUE of each variable of the environment, given on stdin,
+# whose name this script uses too. In bash, an assignment to such a variable changes the environment,
+# so the ranks and a follow-up job get these entries back through `env`.
 set_aside_inherited_variables() {
-    local name value user_part
+    local entry name user_part user_command logic
+    user_part=$(sed '/^# ====.*restart logic/q' "$0" 2>/dev/null)
+    user_command=$(declare -f set_command)
+    logic=$(unset -f set_command; declare -f)
     shadowed=()
-    for name in launcher container program; do
-        value=$(printenv "$name") && shadowed+=("$name=$value")
+
+    # The logic has not assigned its own variables yet. Their names are in lower case.
+    while IFS= read -rd '' entry; do
+        name=${entry%%=*}
+        [[ $name =~ ^[[:lower:]][[:lower:][:digit:]_]*$ ]] || continue
+        grep -qw "$name" <<<"$logic" || continue
+        has_export "$name" "$user_command" || shadowed+=("$entry")
     done
 
-    user_part=$(sed '/^# ====.*restart logic/q' "$0" 2>/dev/null) || return
-    for name in train_nodes gpus_used own_checkpoints watch_output max_probes probe_s job_script \
-        mpi_family hpctrain_command sharens may_be_preempted limit_s; do
-        value=$(printenv "$name") || continue
-        grep -qE "^([^#]*[[:space:];])?$name=" <<<"$user_part" && continue
-        shadowed+=("$name=$value")
-        unset "$name"
+    # The settings are assigned already, so their inherited values come from the script's start.
+    while IFS= read -rd '' entry; do
+        name=${entry%%=*}
+        [[ " ${_SETTINGS[*]} ${_OPTIONAL_SETTINGS[*]} ${!EXIT_*} " = *" $name "* ]] || continue
+        [ -n "${!name+set}" ] || continue
+        has_export "$name" "$user_part" || shadowed+=("$entry")
+    done </proc/$$/environ
+
+    # An inherited variable must not pass for a setting that the script leaves out.
+    for name in "${_OPTIONAL_SETTINGS[@]}"; do
+        [[ -n $user_part && -n $(printenv "$name") ]] || continue
+        grep -qE "^([^#]*[[:space:];])?$name=" <<<"$user_part" || unset "$name"
     done
+    [ -z "${program_variables-}" ] || shadowed+=("${program_variables[@]}")
+}
+
+# Succeeds if the lines of bash in $2 export the variable $1, and so mean it for the program.
+has_export() {
+    grep -qE "^([^#]*[[:space:];])?export[[:space:]]([^#;]*[[:space:]])?$1([=;[:space:]]|$)" <<<"$2"
+}
+
+# Runs a command with the variables that this job has inherited.
+run_with_inherited_variables() {
+    [ ${#shadowed[@]} = 0 ] || set -- env "${shadowed[@]}" "$@"
+    "$@"
 }
 
 # Checks the settings at the top of the job script, and fills in the optional ones.
@@ -112,9 +146,9 @@ read_settings() {
 
 # Reads the job script's launch command, and prepares what its launcher and container need.
 prepare_command() {
-    local name
     hpctrain=("${hpctrain_command[@]:-hpctrain}")
     read_command "$nodes"
+    local name  # only now, since `set_command` may read a variable of this name
     for name in "${launcher[0]}" "${container[0]:-${hpctrain[0]}}"; do
         command -v "$name" >/dev/null || fail "$EXIT_BACKEND" "no $name on PATH after the setup"
     done

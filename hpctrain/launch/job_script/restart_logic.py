@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 END_OF_USER_PART = "# ==== Nothing below this line needs editing: it is hpctrain's restart logic."
@@ -21,6 +22,12 @@ def read_restart_logic(scheduler: str) -> str:
     It ends the script with the job's exit code, unless the run is complete.
     """
     return f"{read_functions(scheduler)}\nrun_job || exit\n"
+
+
+def list_setting_names() -> list[str]:
+    """Return the names of the variables that the user's part of a job script may assign."""
+    arrays = re.findall(r"^\w*_SETTINGS=\(([^)]*)\)", read_functions(), re.MULTILINE)
+    return " ".join(arrays).split()
 
 
 def cut_user_part(script: str) -> str:

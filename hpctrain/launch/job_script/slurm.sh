@@ -230,7 +230,7 @@ before_attempt() {
 # On another node: continues the job $1 if it loses the node $2, on which this script runs.
 # With --no-kill, SLURM would only drop that node. Further arguments are those of a follow-up job.
 watch_batch_node() {
-    local remaining
+    local +x remaining name  # with +x, a follow-up job still inherits variables of these names
     while sleep 120; do
         remaining=$(squeue -h -j "$1" -o %N)
         [ -n "$remaining" ] || continue
@@ -238,7 +238,6 @@ watch_batch_node() {
         scontrol requeue Incomplete "$1" && continue
         # The site forbids a requeue.
         (($# > 2)) || continue
-        local name
         for name in "${!SLURM_@}"; do
             # The next job would inherit this step.
             [[ $name = SLURM_CONF* ]] || unset "$name"
@@ -289,7 +288,8 @@ wait_for_tracked_ranks() {
 # Runs a command once on each node of the list $1, which has $2 nodes, beside the ranks.
 # The step takes no memory and no GPUs, because steps do not share them before SLURM 22.05.
 run_side_step() {
-    env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none --nodes="$2" \
+    run_with_inherited_variables \
+        env -u SLURM_GPUS_PER_NODE srun --mpi=none --overlap --mem=0 --gres=none --nodes="$2" \
         --ntasks="$2" --ntasks-per-node=1 --nodelist="$1" "${@:3}"
 }
 
@@ -331,7 +331,8 @@ requeue() {
     if [ "$after_stop" = chain ]; then
         unset SLURM_RESTART_COUNT  # the next job would inherit it
         set_follow_up_options
-        sbatch "${follow_up[@]}" ${excluded:+--exclude="$excluded"} "$job_script"
+        run_with_inherited_variables \
+            sbatch "${follow_up[@]}" ${excluded:+--exclude="$excluded"} "$job_script"
         return
     fi
     (

@@ -35,13 +35,13 @@ def test_only_an_early_stop_queues_another_job(scheduler, ending, start, code, c
     (tmp_path / "nodes").write_text("n1\nn2\n")
     job = {"PBS_JOBID": "7.s", "PBS_O_WORKDIR": tmp_path, "PBS_NODEFILE": tmp_path / "nodes"}
     if start > 1:
-        job |= {"attempt": start, "SLURM_RESTART_COUNT": start - 1}
+        job |= {"HPCTRAIN_ATTEMPT": start, "SLURM_RESTART_COUNT": start - 1}
     script = (JOBS / f"minimal-{scheduler}.sh").read_text()
     assert fakes.run(script, tmp_path, **job)[0] == code
     copy = str(fakes.folder / "script")
     request = {
         "slurm": ["requeue", "7"],
-        "pbs": ["-W", "depend=afterany:7.s", "-v", f"attempt={start + 1}", copy],
+        "pbs": ["-W", "depend=afterany:7.s", "-v", f"HPCTRAIN_ATTEMPT={start + 1}", copy],
     }
     assert fakes.recorded_argv("scontrol") + fakes.recorded_argv("qsub") == (
         request[scheduler] if continued else []
