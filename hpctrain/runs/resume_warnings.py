@@ -26,6 +26,7 @@ CATEGORIES = (
     "optimizer",
     "state",
     "data",
+    "dataset",
     "changed",
     "gradients",
     "pause",
@@ -79,6 +80,11 @@ class ResumeWarnings:
             ]
             if self._reported != earlier:
                 self._write_warnings_file()
+
+    def is_ignored(self, category: str) -> bool:
+        """Return True if the user has switched a category off, which also lifts its refusals."""
+        assert category in CATEGORIES, category
+        return category in self._ignored
 
     def warn(self, category: str, text: str) -> None:
         """Warn that something will differ after resuming from a checkpoint.
