@@ -14,6 +14,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from hpctrain.redaction import redact_output
+
 EXIT_COMPLETE = 0
 EXIT_USAGE = 2
 EXIT_DATA = 65
@@ -70,10 +72,19 @@ def escape_control_chars(text: str) -> str:
     return _ANSI_COLOR.sub("", text).translate(_CONTROL_ESCAPES)
 
 
+def make_printable(text: str) -> str:
+    """Prepare a text for a terminal or a job's log: mask secrets, and escape control characters."""
+    return redact_output(escape_control_chars(text))
+
+
 class HpctrainError(Exception):
     """Base class of all errors that the user can act on. `exit_code` is the process's exit code."""
 
     exit_code = EXIT_INTERNAL
+
+    def __str__(self) -> str:
+        # A message quotes what was given, and Python itself prints it if nobody catches the error.
+        return redact_output(super().__str__())
 
 
 class UsageError(HpctrainError):
@@ -244,4 +255,4 @@ def add_locale_advice(message: str) -> str:
 
 def warn_user(text: str) -> None:
     """Print a message for the user to stderr, prefixed with "hpctrain: "."""
-    print(escape_control_chars(f"hpctrain: {text}"), file=sys.stderr, flush=True)
+    print(make_printable(f"hpctrain: {text}"), file=sys.stderr, flush=True)

@@ -53,7 +53,7 @@ _RANDOM_PART = re.compile(
 )
 _ISSUED_SECRET = re.compile(
     r"""(?<![A-Za-z\d])(?:
-        hf_(?![a-z]{1,29}(?![A-Za-z\d]))[A-Za-z\d]{20,}
+        hf_(?:[A-Za-z\d]{30,}|(?=[a-z\d]*[A-Z])(?=[A-Za-z]*\d)[A-Za-z\d]{16,})
         | (?:gh[oprsu]_|github_pat_|glpat-|wandb_v1_|xox[abprs]-|AIza)[\w-]{20,}
         | sk-(?=[\w-]{0,60}[A-Za-z\d]{16})[\w-]{20,}
         | A[KS]IA[A-Z\d]{16}\b
@@ -81,6 +81,11 @@ _VALUE_IN_TEXT = re.compile(
     re.VERBOSE,
 )
 _ASSIGNMENT = re.compile(rf"([\w.+-]+)=((?:(?!{_END_OF_VALUE}).)*)", re.DOTALL)
+_CHANGED_SETTING = re.compile(
+    r"""(?<![\w.])(?P<name>[\w.]+)\ (?:unset|"(?P<old>(?:\\.|[^"\\\n])*)")
+    \ ->\ (?:unset|"(?P<new>(?:\\.|[^"\\\n])*)")""",
+    re.VERBOSE,
+)
 _CODE = re.compile(r"[\[{(].*|[A-Za-z_.]+[(\[].*|(args|cfg|config|self)\.\w+")
 _LOGIN = re.compile(
     r"""(?<=://)(?P<user>[^\s/:@"']*)
@@ -98,6 +103,9 @@ _SIGNING_FIELD = re.compile(
 
 _MIN_REMEMBERED_LENGTH = 6
 _remembered: set[str] = set()
+"""The secrets that this process was given."""
+_values_with_secrets: set[str] = set()
+"""The settings and arguments, such as URLs, that contain them."""
 
 
 def is_secret(name: str, value: object) -> bool:
@@ -166,6 +174,10 @@ def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
             start = url.start("query")
             for field in _SIGNING_FIELD.finditer(url["query"]):
                 yield start + field.start("value"), start + field.end("value")
+    for change in _CHANGED_SETTING.finditer(text):
+        for side in ("old", "new"):
+            if is_secret(change["name"], change[side]):
+                yield change.span(side)
     for named in _NAME.finditer(text):
         if _NAME_HINT.search(named["name"]) and (span := _find_value_after(named)):
             yield span
@@ -272,6 +284,7 @@ def remember_secrets(value: Any, redacted: Any) -> None:
             secret = part.strip("\"'")
             if len(secret) >= _MIN_REMEMBERED_LENGTH and not _NUMBER.fullmatch(secret):
                 _remembered.add(secret)
+                _values_with_secrets.add(re.sub(r"^[\w.+-]+=", "", value))
 
 
 @functools.cache
@@ -281,13 +294,21 @@ def _remember_secrets_of_process() -> None:
     remember_secrets(variables, redact_settings(variables))
 
 
-def redact_output(text: str) -> str:
-    """Mask a text for a log or a terminal: as `redact_text` does, and every known secret too.
+def is_given_secret(value: str) -> bool:
+    """Return True if a text is a secret of this process, or one of its settings that holds one."""
+    _remember_secrets_of_process()
+    return value in _remembered or value in _values_with_secrets or is_secret("", value)
 
-    Known are those of this process's arguments and environment, and those that were remembered.
-    """
+
+def redact_given_secrets(text: str) -> str:
+    """Mask the secrets of this process's arguments and environment, and the remembered ones."""
     _remember_secrets_of_process()
     for secret in sorted(_remembered, key=len, reverse=True):
         if secret in text:
             text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
-    return redact_text(text)
+    return text
+
+
+def redact_output(text: str) -> str:
+    """Mask the secrets in a message, also those that only this process knows."""
+    return redact_text(redact_given_secrets(text))

@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING, TextIO
 
 from hpctrain.cli import startup_timeout
-from hpctrain.errors import escape_control_chars
+from hpctrain.errors import make_printable
 from hpctrain.host.launcher_env import detect_launcher_from_env
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def print_escaped(
         flush: Flush the stream afterwards.
         file: The stream to write to; None: standard output.
     """
-    text = escape_control_chars(text)
+    text = make_printable(text)
     stream = file or sys.stdout
     try:
         text.encode(getattr(stream, "encoding", None) or "utf-8")

@@ -14,6 +14,7 @@ import typer
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import BackendError, UsageError
+from hpctrain.redaction import redact_output
 
 if TYPE_CHECKING:
     from hpctrain.launch.site_profile import Site
@@ -259,6 +260,7 @@ def _print_and_exec_command(
     """Print a command as it would be typed, then exec it, so that signals reach it directly."""
     assignments = [f"{name}={shlex.quote(value)}" for name, value in env.items()]
     line = " ".join([*assignments, shlex.join(argv)])
+    line = redact_output(line)
     typer.echo(f"(cd {shlex.quote(str(folder))} && {line})" if folder else line, err=True)
     if dry_run:
         return

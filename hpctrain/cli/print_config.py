@@ -42,6 +42,7 @@ def config(
         return
     from hpctrain.config.aliases import printed_spelling, with_printed_spelling
     from hpctrain.config.loader import load_config
+    from hpctrain.config.secrets import redact_config
     from hpctrain.config.toml_write import dict_to_toml
 
     # The built-in demo stays on CPUs, but a file that starts from it should use the GPUs of a job.
@@ -55,7 +56,7 @@ def config(
         exchange = loaded.run.exchange
         for key in getattr(exchange, "open_keys", {"gives"} - exchange.model_fields_set):
             tree["exchange"].pop(key, None)
-        print_escaped(dict_to_toml(with_printed_spelling(tree)), end="")
+        print_escaped(dict_to_toml(with_printed_spelling(redact_config(tree))), end="")
         return
     rows = list(loaded.iter_values_with_sources())
     width = max(len(f"{key} = {value}") for key, value, _ in rows)

@@ -28,4 +28,4 @@ def load_run_config(run: Path, overrides: Sequence[str]) -> LoadedConfig:
     tree, _, _ = merge_config_layers(run / "config.toml", overrides)
     for function in find_external_functions(tree, run.parent):
         print_to_stderr(f"the run's configuration calls {function}")
-    return load_config(run / "config.toml", overrides)
+    return load_config(run / "config.toml", overrides, needs_secrets=False)

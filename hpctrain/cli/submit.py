@@ -63,11 +63,12 @@ def submit(
     resources = launch.format_requested_resources(job, profile)
     if dry_run:
         text = launch.render_job_script(job, profile)
+        shown = launch.redact_job_script(text)
         if sys.stdout.isatty():  # the restart logic would scroll the user's part off the screen
-            print_escaped(cut_user_part(text), flush=True)
+            print_escaped(cut_user_part(shown), flush=True)
             print_to_stderr("the restart logic follows here if you redirect the output to a file")
         else:
-            print_escaped(text, end="", flush=True)
+            print_escaped(shown, end="", flush=True)
         print_to_stderr(f"the job would request {resources}")
         print_to_stderr(f"it is written for {launch.format_job_mpi(profile)}")
         _print_warnings(job.warnings)

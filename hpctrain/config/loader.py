@@ -26,10 +26,12 @@ from hpctrain.config.dict_conversion import to_toml_types
 from hpctrain.config.error_messages import ConfigTree, KeyPath, resolve_error_location
 from hpctrain.config.run_config import IS_SAVED_CONFIG, Run
 from hpctrain.config.schema_docs import add_field_descriptions
+from hpctrain.config.secrets import omit_withheld_secrets, redact_config, restore_secrets
 from hpctrain.config.size_limits import MAX_BASE_FILES, MAX_SET_CHARACTERS, check_depth_and_int_size
 from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import ConfigError, check_format_version
+from hpctrain.redaction import remember_secrets
 from hpctrain.runs.file_formats import FORMATS, parse_version_header
 from hpctrain.runs.run_names import make_run_name
 
@@ -64,9 +66,10 @@ class LoadedConfig:
     def iter_values_with_sources(self) -> Iterator[tuple[str, str, str]]:
         """Yield (dotted key, TOML value, source) for every setting, in section order.
 
-        The source is where the value was set, such as a file, "--set" or "default".
+        The source is where the value was set, such as a file, "--set" or "default". Secrets are
+        masked.
         """
-        for path, value in _iter_leaf_values(self.run.model_dump(mode="python", exclude_none=True)):
+        for path, value in _iter_leaf_values(redact_config(self.run.model_dump(exclude_none=True))):
             yield ".".join(map(str, path)), format_toml_value(value), self._source_of_key(path)
 
     def _source_of_key(self, path: KeyPath) -> str:
@@ -76,17 +79,22 @@ class LoadedConfig:
         return "default"
 
 
-def load_config(source: ConfigPath | None, overrides: Sequence[str] = ()) -> LoadedConfig:
+def load_config(
+    source: ConfigPath | None, overrides: Sequence[str] = (), *, needs_secrets: bool = True
+) -> LoadedConfig:
     """Read, merge and validate a configuration. It touches neither MPI nor data.
 
     Args:
         source: A TOML file; None for the built-in digits run.
         overrides: `section.key=value` strings; the value is in TOML syntax or a bare word.
+        needs_secrets: False to use a trained run, whose secrets may belong to another user.
 
     Raises:
         ConfigError: The message names file, section, key, allowed values and the nearest name.
     """
     tree, origins, label = merge_config_layers(source, overrides)
+    if not needs_secrets:
+        omit_withheld_secrets(tree)
     pairs = (override.partition("=") for override in overrides)
     raw_values: dict[KeyPath, str] = {split_config_key(key): text.strip() for key, _, text in pairs}
     path = Path(source or "")
@@ -171,6 +179,7 @@ def validate_config(
     Raises:
         ConfigError: One line per error, with file, section, key, allowed values and nearest name.
     """
+    remember_secrets(tree, redact_config(tree))
     try:
         return Run.model_validate(tree, context={IS_SAVED_CONFIG: is_saved})
     except ValidationError as error:
@@ -266,6 +275,7 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
     check_format_version(parse_version_header(text), FORMATS["config.toml"], path)
     tree = parse_toml(text, str(path))
     drop_legacy_config_defaults(path, text, tree)
+    restore_secrets(tree, path)
     base = tree.pop("base", None)
     if base is None:
         return [(str(path), tree)]

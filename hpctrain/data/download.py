@@ -23,6 +23,7 @@ from hpctrain.atomic_file import fsync, replace_atomically
 from hpctrain.data.dataset_registry import DownloadableFile
 from hpctrain.data.file_io import COMPRESSED, DecompressingReader, compressed_name_variants
 from hpctrain.errors import DataError, UsageError, WriteError
+from hpctrain.redaction import redact_text
 
 TIMEOUT_S = 30.0
 """Timeout for connecting, and for each read on the connection."""
@@ -40,7 +41,8 @@ def resolve_download_url(file: DownloadableFile, mirror: str | None) -> str:
     if not mirror:
         return file.url
     if not _is_valid_mirror_url(mirror):
-        shown = mirror.rpartition("@")[2]  # without a password
+        # Without a scheme, the masking of an error's secrets would not recognize a login.
+        shown = mirror if "://" in mirror else redact_text(f"://{mirror}").removeprefix("://")
         raise UsageError(
             f"the mirror {shown} must be a base URL without a login, a query or blanks, such as "
             "https://mirror.example.org/data or file:///project/data (--mirror, "

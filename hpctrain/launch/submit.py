@@ -13,13 +13,22 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from hpctrain.errors import WriteError
+from hpctrain.config.secrets import redact_config_text
+from hpctrain.errors import EXIT_CONFIG, WriteError
 from hpctrain.launch.container_image import MPI_FAMILY_NAMES, check_image_mpi_matches
 from hpctrain.launch.frozen_code import freeze_code, record_submission
 from hpctrain.launch.job_script.pbs import render_pbs_script
+from hpctrain.launch.job_script.restart_logic import cut_user_part
 from hpctrain.launch.job_script.slurm import render_slurm_script
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.site_profile import Site
+from hpctrain.redaction import (
+    MASK,
+    redact_arguments,
+    redact_output,
+    redact_settings,
+    remember_secrets,
+)
 from hpctrain.runs.account.job_records import record_submission_time
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE
 from hpctrain.runs.node_hours import read_used_node_seconds
@@ -36,6 +45,11 @@ def render_job_script(job: BatchJob, site: Site) -> str:
     Raises:
         UsageError: The job uses an option that this scheduler does not support.
     """
+    # Quoting for the shell may hide what these are, so they are recognized beforehand.
+    for words in (job.user_argv, job.overrides, job.submit_argv):
+        remember_secrets(words, redact_arguments(words))
+    variables = site.environment | dict(job.environment)
+    remember_secrets(variables, redact_settings(variables))
     return _SCRIPT_RENDERERS[site.scheduler](job, site)
 
 
@@ -57,7 +71,8 @@ def write_versioned_file(
         folder: The job's folder; created if necessary.
         name: The file name without a number, such as job.sh.
         text_for: Returns the file's text, given the path at which it will be stored.
-        private: Make the file readable only by its owner, because it may hold passwords.
+        private: Make the file readable only by its owner, because it may hold passwords. A
+            file in which a secret is recognized is private anyway.
 
     Raises:
         WriteError: The folder cannot be written.
@@ -69,6 +84,7 @@ def write_versioned_file(
         names = (path.stem.partition("-")[2] for path in Path(folder).glob(pattern))
         newest = max((int(name) for name in names if name.isdigit()), default=0)
         path = Path(versioned_file_path(folder, name, newest))
+        private = private or _holds_secret(name, text_for(str(path)))
         if newest and _read_if_permitted(path) == text_for(str(path)).encode():
             if private:
                 with suppress(PermissionError):  # owned by another user
@@ -85,6 +101,23 @@ def write_versioned_file(
             f"cannot write {error.filename or folder}: {error.strerror}. Free space, correct the "
             "permissions, or submit from another folder"
         ) from None
+
+
+def _holds_secret(name: str, text: str) -> bool:
+    """Return True if the text of a configuration or a job script has a secret."""
+    if name.endswith(".toml"):
+        return redact_config_text(text) != text
+    return redact_job_script(text) != text
+
+
+def redact_job_script(text: str) -> str:
+    """Mask the secrets of a job script, and if it has any, make it refuse to run without them."""
+    user_part = cut_user_part(text)
+    redacted = redact_output(user_part)
+    if redacted == user_part:
+        return text
+    advice = f"this script has {MASK} for its secrets; submit without --dry-run"
+    return f"{redacted}\necho '{advice}' >&2; exit {EXIT_CONFIG}{text.removeprefix(user_part)}"
 
 
 def _read_if_permitted(path: Path) -> bytes | None:

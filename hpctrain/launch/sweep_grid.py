@@ -11,6 +11,7 @@ from math import prod
 from pathlib import Path
 
 from hpctrain.errors import UsageError
+from hpctrain.redaction import redact_settings
 
 MAX_RUNS = 1000
 """The limit for the runs of a grid: by default no scheduler accepts a larger job array."""
@@ -84,7 +85,8 @@ def expand_search_grid(
     variants = []
     for combination in product(*axes.values()):
         pairs = list(zip(axes, combination, strict=True))
-        name = "-".join(f"{labels[key]}-{_sanitize_for_filename(value)}" for key, value in pairs)
+        shown = ((labels[key], redact_settings(value, key)) for key, value in pairs)
+        name = "-".join(f"{label}-{_sanitize_for_filename(value)}" for label, value in shown)
         variants.append(GridSearchTrial(name, tuple(f"{key}={value}" for key, value in pairs)))
     if len({variant.name for variant in variants}) < len(variants):
         # Different values have led to the same folder name, so the runs are numbered.

@@ -22,6 +22,7 @@ from hpctrain.data.sources.tokenizer import load_tokenizer
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
 from hpctrain.params.module_state import unwrapped_state_dict
+from hpctrain.redaction import redact_given_secrets
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 
@@ -69,6 +70,8 @@ def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> Non
             load_tokenizer(tokenizer).save_pretrained(partial)
         if isinstance(data, ImageFolder):
             make_hf_image_processor(data).save_pretrained(partial)
+        for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
+            file.write_text(redact_given_secrets(file.read_text("utf-8")), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk

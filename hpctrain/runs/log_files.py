@@ -11,7 +11,8 @@ from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 
-from hpctrain.errors import escape_control_chars
+from hpctrain.errors import make_printable
+from hpctrain.redaction import redact_output
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.run_folder import make_write_error
 
@@ -24,7 +25,7 @@ class _EscapingFormatter(logging.Formatter):
     """A log formatter that escapes control characters, since messages may quote untrusted text."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return escape_control_chars(super().format(record))
+        return make_printable(super().format(record))
 
 
 class _ReopeningFileHandler(logging.Handler):
@@ -39,7 +40,7 @@ class _ReopeningFileHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+            line = f"{redact_output(self.format(record))}\n".encode(errors="backslashreplace")
         except Exception:  # noqa: BLE001 - as in any handler, a malformed call ends no program
             self.handleError(record)
             return

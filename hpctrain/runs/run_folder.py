@@ -1,6 +1,7 @@
 """The layout of a run folder, and the writing of its config.toml, env.json and status.json.
 
     config.toml  env.json           resolved configuration; versions, hosts, topology, git
+    secrets.json                    the configuration's secrets, if any (config/secrets.py)
     status.json                     state, step, attempt, process; replaced atomically
     metrics.jsonl                   the metrics log (metrics/metrics_file.py)
     batch_plan.jsonl                the batch policy's decisions (metrics/batch_size_log.py)

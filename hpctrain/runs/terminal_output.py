@@ -25,7 +25,7 @@ from typing import Literal, TextIO
 from rich.console import Console, ConsoleOptions, RenderableType
 from rich.segment import Segment
 
-from hpctrain.errors import escape_control_chars
+from hpctrain.errors import make_printable
 
 DisplayMode = Literal["bar", "plain", "none"]
 
@@ -52,7 +52,7 @@ class _EscapingConsole(Console):
         self, renderable: RenderableType, options: ConsoleOptions | None = None
     ) -> Iterator[Segment]:
         for segment in super().render(renderable, options):
-            text = segment.text if segment.control else escape_control_chars(segment.text)
+            text = segment.text if segment.control else make_printable(segment.text)
             yield segment._replace(text=text)
 
 

@@ -69,7 +69,7 @@ def predict(
         if isinstance(texts, str):
             raise UsageError(f"predict({name}={texts!r}): give a list, as in [{texts!r}]")
     folder = check_configured_run(Path(run).expanduser())
-    config = load_config(folder / "config.toml", set).run
+    config = load_config(folder / "config.toml", set, needs_secrets=False).run
     model = load_trained_model(folder, config, weights, check=check)
     source = os.fspath(source)
     results = _predict_batches(model, source, read_inputs(model, source, keep))

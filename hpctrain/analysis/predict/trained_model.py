@@ -61,7 +61,7 @@ def load(
         DataError: The weights are damaged or do not fit the model, or the check fails.
     """
     folder = check_configured_run(Path(run).expanduser())
-    config = load_config(folder / "config.toml").run
+    config = load_config(folder / "config.toml", needs_secrets=False).run
     return load_trained_model(folder, config, weights, check=check).module
 
 

@@ -11,16 +11,16 @@ from typing import Any
 
 from hpctrain.config.diff import flatten_config, iter_dotted_items, key_affects_training
 from hpctrain.config.resume_check import load_checkpoint_config
+from hpctrain.config.secrets import redact_config
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.config_base import IMPORT_PATH_RE
 from hpctrain.errors import ConfigError
+from hpctrain.redaction import MASK, redact_arguments
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.units import UNKNOWN
 
 Settings = dict[str, Any]
-_SECRET = re.compile("token|secret|passw|key", re.IGNORECASE)
-"""Matches script options that may be secrets; reports are shared, so they omit these."""
 
 
 def read_settings_per_restart(run: Path, attempts: Sequence[int]) -> dict[int, Settings]:
@@ -106,7 +106,7 @@ def _parse_saved_config(path: Path, text: str) -> Settings:
     The folder may be another user's, so functions that the configuration names are not imported.
     """
     try:
-        flat = dict(iter_dotted_items(parse_toml(text, str(path))))
+        flat = dict(iter_dotted_items(redact_config(parse_toml(text, str(path)))))
     except ConfigError:
         return {}
     names_code = any(isinstance(v, str) and re.match(IMPORT_PATH_RE, v) for v in flat.values())
@@ -134,13 +134,13 @@ def _parse_world_size(text: str) -> Settings:
 def _parse_script_options(text: str) -> Settings:
     """Parse the script's command line: `--lr 0.1 --fast x` gives {"--lr": 0.1, "--fast": "x"}.
 
-    Positional arguments are numbered.
+    Positional arguments are numbered, and secrets are left out.
     """
     argv = _parse_env_json(text).get("command")
     parsed: Settings = {}
     name = ""
     arguments = argv[1:] if isinstance(argv, list) else []
-    for arg in map(str, arguments):
+    for arg in redact_arguments([*map(str, arguments)]):
         option, equals, value = arg.partition("=")
         if arg.startswith("-") and not isinstance(_parse_number(arg), float | int):
             parsed[option] = value if equals else True
@@ -151,7 +151,7 @@ def _parse_script_options(text: str) -> Settings:
         else:
             n_positional = sum(key.startswith("argument") for key in parsed)
             parsed[f"argument {n_positional + 1}"] = arg
-    return {key: _parse_number(value) for key, value in parsed.items() if not _SECRET.search(key)}
+    return {key: _parse_number(value) for key, value in parsed.items() if value != MASK}
 
 
 def _parse_number(value: object) -> object:

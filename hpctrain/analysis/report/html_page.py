@@ -20,6 +20,7 @@ from hpctrain.analysis.report.charts import COLORS, ChartCurve, render_chart
 from hpctrain.analysis.report.html_elements import render_table, wrap_in_figure
 from hpctrain.analysis.report.run_comparison import format_name_list, format_number
 from hpctrain.analysis.report.run_history import AXES, Columns, Pair, RunHistory
+from hpctrain.config.secrets import redact_config_text
 from hpctrain.errors import escape_control_chars
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS
 from hpctrain.runs.text_escaping import escape_to_single_line
@@ -383,4 +384,4 @@ def _render_logged_notes(runs: Runs) -> Iterator[str]:
 
 def _render_config(run: RunHistory, text: str) -> str:
     summary = f"<summary>Settings of {escape(run.name)}</summary>"
-    return f'<details>{summary}<pre tabindex="0">{escape(text)}</pre></details>'
+    return f'<details>{summary}<pre tabindex="0">{escape(redact_config_text(text))}</pre></details>'

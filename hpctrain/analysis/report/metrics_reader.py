@@ -14,6 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from hpctrain.host.exit_handlers import exit_with_parent
+from hpctrain.redaction import redact_text
 from hpctrain.runs.metrics.jsonl import Line, parse_json_line
 from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
 from hpctrain.runs.size_limited_read import read_lines
@@ -133,7 +134,7 @@ def _parse_metrics_chunk(path: Path, start: int, stop: int) -> ParsedMetrics:
             elif kind == "totals":
                 parsed.totals.append(line)
             elif kind == "note":
-                note = int(line.get("step") or 0), str(line.get("text"))
+                note = int(line.get("step") or 0), redact_text(str(line.get("text")))
                 parsed.notes.append(note)
                 if line.get("settings"):
                     parsed.changes.append(note)

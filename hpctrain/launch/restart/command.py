@@ -428,4 +428,4 @@ def _list_lost_hosts_files(variables: _Variables) -> list[Path]:
 
 def _log(variables: _Variables, text: str) -> None:
     with suppress(OSError):  # writing the job's log fails too if the file system is down
-        print(errors.escape_control_chars(f"job {variables['job']}: {text}"), file=sys.stderr)
+        print(errors.make_printable(f"job {variables['job']}: {text}"), file=sys.stderr)

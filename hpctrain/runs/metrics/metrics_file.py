@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from typing import Any, Literal
 
+from hpctrain.redaction import redact_output
 from hpctrain.runs.file_formats import FORMATS
 from hpctrain.runs.metrics.jsonl import EVAL_METRICS, JsonlWriter, Line
 
@@ -266,5 +267,7 @@ class MetricsWriter(JsonlWriter):
         header = {"kind": kind, "time_s": time.time(), "attempt": self.attempt, "step": step}
         header["format"] = FORMATS["metrics.jsonl"]
         line: Line = dict.fromkeys(FIELDS[kind]) | header | fields
+        if kind == "note" and line["text"]:
+            line["text"] = redact_output(line["text"])
         self.append(line)
         return line

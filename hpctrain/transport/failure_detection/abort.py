@@ -165,7 +165,7 @@ class AbortAllRanksGuard:
         if message:
             lines = message.rstrip("\n").split("\n")
             labeled = "\n".join(f"[{self._label}] {line}" for line in lines)
-            print(errors.escape_control_chars(labeled), file=sys.stderr)
+            print(errors.make_printable(labeled), file=sys.stderr)
             log.info("%s", message.rstrip())  # a warning would be printed a second time
         for callback in self.before_abort:
             with contextlib.suppress(Exception):

@@ -23,6 +23,7 @@ from typing import TextIO
 from hpctrain.errors import EXIT_PROCESS_LOST, warn_user
 from hpctrain.host import exit_handlers
 from hpctrain.host.timed_call import try_with_timeout
+from hpctrain.redaction import redact_output
 from hpctrain.transport.failure_detection.failed_nodes import record_own_node
 from hpctrain.transport.failure_detection.failure_kinds import (
     FailureKind,
@@ -237,7 +238,7 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
         frame, line = frames[-1]
         # Leave out the folder, since compiled code is in a new one in each attempt.
         origin += f" in {Path(frame.f_code.co_filename).name}:{line}"
-    text = "".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARS:]
+    text = redact_output("".join(traceback.format_exception(error)))[-_MAX_TRACEBACK_CHARS:]
     code = exit_code_for_exception(error)
     step = _progress.step
     is_after_loop = _progress.has_trained and step is None
