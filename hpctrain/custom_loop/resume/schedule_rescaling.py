@@ -46,10 +46,11 @@ class ScheduleRescaler:
     ) -> None:
         self._comm = comm
         self._loaders = loaders
+        self._warnings = warnings
         self._scale = EpochScale()
         # A bound method would make a reference cycle, which keeps the optimizers alive.
         report = partial(_report, comm)
-        self._schedules = ScheduleMover(objects, self._scale, warnings, report)
+        self._schedules = self.create_mover(objects)
         self._loops = LoopIndexConverter(
             self._scale, self._schedules, warnings, report, has_loader=bool(loaders)
         )
@@ -60,6 +61,15 @@ class ScheduleRescaler:
         This holds if there is no loader and no scheduler, or if the user has changed the script or
         the arguments of a complete run.
         """
+
+    def create_mover(self, objects: Mapping[str, Any]) -> ScheduleMover:
+        """Return a mover for the schedulers among `objects`, which are not restored yet."""
+        return ScheduleMover(objects, self._scale, self._warnings, partial(_report, self._comm))
+
+    @property
+    def is_resized(self) -> bool:
+        """True if an epoch has another number of batches than at the checkpoint."""
+        return self._scale.stretch != 1
 
     def compare_sizes(self, old_ranks: int, record: LoopRecord) -> None:
         """Find out how the batches of an epoch have changed, after the first restore. Collective.
