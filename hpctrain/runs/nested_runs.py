@@ -13,7 +13,7 @@ from pathlib import Path
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.run_folder import make_write_error
-from hpctrain.runs.status import read_status
+from hpctrain.runs.status import RunStatus, read_status
 
 TRAININGS_FILE = "trainings"
 SCRIPT_UNFINISHED_FILE = "script-unfinished"
@@ -76,11 +76,17 @@ def find_current_training(root: Path) -> Path:
     return root / recorded[1] if len(recorded) == 2 else root
 
 
+def is_training_complete(folder: Path, status: RunStatus) -> bool:
+    """Return True if a training has reached its end, even if its script has failed afterward."""
+    has_failed_later = status.state == "failed" and (folder / SCRIPT_UNFINISHED_FILE).exists()
+    return status.state == "complete" or has_failed_later
+
+
 def _find_skipped_training(root: Path, begun: set[Path]) -> Path | None:
     """Return the folder of an interrupted training that this process has not continued."""
     for folder in sorted(set(root.glob("training-*")) - begun):
         status = read_status(folder)
-        if status is None or status.state == "complete":
+        if status is None or is_training_complete(folder, status):
             continue
         # If the script continued after a failed training, as a hyperparameter search does, that
         # training was abandoned on purpose.

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -156,12 +154,15 @@ def test_a_run_that_is_copied_after_finalizing_keeps_its_training(call, tmp_path
     assert (result.returncode, take_steps(home)) == (0, []), result.stderr
     assert read_status(home / "run").state == "complete"
     assert find_newest_step(home / "run/checkpoints") == 3
-    assert ("moved before its script exited" in result.stderr) == (call == "move")
 
 
-@pytest.mark.parametrize("call", ["copytree", "move"])
+@pytest.mark.parametrize(
+    "call",
+    ["copytree('run', to)", "move('run', to)", "copytree('run', to); rmtree('run')"],
+    ids=["copy", "rename", "move to another disk"],
+)
 def test_an_unfinished_run_that_is_copied_after_finalizing_can_train_on(call, tmp_path):
-    ending = f"import shutil\nif is_first_launch: shutil.{call}('run', 'home/run')\nsys.exit(code)"
+    ending = f"from shutil import *\nto = 'home/run'\nif is_first_launch: {call}\nsys.exit(code)"
     home = tmp_path / "home"
     home.mkdir()
     script = tmp_path / "train.py"
@@ -173,10 +174,6 @@ def test_an_unfinished_run_that_is_copied_after_finalizing_can_train_on(call, tm
 
     assert launch(tmp_path).returncode == 1
     result = launch(home)
-    if call == "move":  # nothing shows the exit code, so the user follows the warning
-        (checkpoint,) = re.findall(r"delete (\S+) and launch it again", result.stderr)
-        shutil.rmtree(home / checkpoint)
-        result = launch(home)
     assert (result.returncode, take_steps(home)) == (0, ALL_STEPS), result.stderr
 
 

@@ -27,7 +27,7 @@ def main():
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     track = hpctrain.track(model, optimizer, out="run")
     for step in track.steps(4):
-        if step == 2 and str(track.rank) in sys.argv:
+        if step == 2 and str(track.rank) in os.environ.get("FAILING_RANKS", ""):
             return 3
         optimizer.zero_grad()
         model(torch.ones(2)).sum().backward()
@@ -52,6 +52,8 @@ def state() -> str:
         (["train.py"], "sys.exit(main())", (3, "failed")),
         (["train.py"], "main(); track.join(); exit(3)", (3, "failed")),
         (["train.py"], "main(); sys.excepthook = print; 1 / 0", (70, "failed")),
+        (["train.py"], "main(); raise SystemExit('bad')", (1, "failed")),
+        (["train.py"], "main(); raise SystemExit", (0, "complete")),
         ([*RUN, "train.py"], "main(); raise SystemExit('bad')", (1, "failed")),
         ([*RUN, sys.executable, "-m", "train"], "raise SystemExit(main())", (3, "failed")),
         ([*RUN, "train.py"], "try: sys.exit(main())\nexcept SystemExit: pass", (0, "complete")),
@@ -59,8 +61,73 @@ def state() -> str:
 )
 def test_the_run_state_matches_the_exit_code_of_the_script(command, ending, expected):
     Path("train.py").write_text(TRAINING + ending)
-    code, _, errors = python(*command, "0")
+    code, _, errors = python(*command, FAILING_RANKS="0")
     assert (code, state()) == expected, errors
+
+
+@pytest.mark.cold
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [
+        ("from sys import exit; main(); exit(3)", 3),
+        ("sys.exit(main() or 'bad')", 1),
+        ("main(); quit(3)", 3),
+        ("main(); raise type('Failure', (SystemExit,), {})(3)", 3),
+        ("import typer; typer.run(lambda: main() or typer.Context.abort(None))", 1),
+        ("try: sys.exit(main() or 3)\nexcept SystemExit as error: error.code", 0),
+        ("import threading; main(); threading.Thread(target=sys.exit, args=[3]).start()", 0),
+    ],
+)
+def test_every_exit_is_recorded_although_hpctrain_is_imported_late(script, code):
+    Path("train.py").write_text(f"""import atexit, sys
+def main():
+    from hpctrain.custom_loop.core.exit_code_tracking import recorded_exit_code
+    atexit.register(lambda: print(recorded_exit_code()))
+{script}
+""")
+    assert python("train.py")[:2] == (code, f"{code}\n")
+
+
+LEAVES_EARLY = """
+import os, torch, hpctrain
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+track = hpctrain.track(model, optimizer, out="run", keep={keep})
+
+def main():
+    for step in track.steps(6):
+        if step == 4 and "LEAVES" in os.environ:
+            return 3
+        if step == 1 and "STOPS" in os.environ:
+            os.kill(os.getpid(), __import__("signal").SIGUSR1)
+        model(torch.ones(2)).sum().backward()
+        optimizer.step()
+        track.record(loss=1.0)
+        print(step, end="")
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "keep", "stops", "later_steps"),
+    [
+        ("code = main(); track.join(); raise SystemExit(code)", 2, False, "012345"),
+        ("with track: code = main()\nassert not code", 2, True, "2345"),
+        ("code = main(); track.join(); assert not code", 1, True, "2345"),
+        ("try: raise SystemExit(main())\nfinally: track.join()", 2, False, "012345"),
+        ("main(); track.join(); raise SystemExit", 1, False, ""),
+        ("main(); track.join(); print(flush=True); os._exit(0)", 2, False, ""),
+    ],
+)
+def test_a_loop_that_was_left_early_trains_on_only_after_a_failure(
+    ending, keep, stops, later_steps
+):
+    Path("train.py").write_text(LEAVES_EARLY.format(keep=keep) + ending)
+    if stops:
+        assert python("train.py", STOPS="1")[0] == 75
+    code, _, errors = python("train.py", LEAVES="1")
+    assert (bool(code), state()) == ((True, "failed") if later_steps else (False, "complete"))
+    code, output, errors = python("train.py")
+    assert (code, state(), output.strip()) == (0, "complete", later_steps), errors
 
 
 FRAMEWORK = """
@@ -100,7 +167,7 @@ def test_an_nccl_error_hidden_by_sys_exit_gives_code_71_and_no_failure_report():
 
 def test_a_cuda_error_hidden_by_sys_exit_is_reported_as_a_device_failure():
     Path("train.py").write_text(TRAINING + FRAMEWORK + "main(); run(RuntimeError('CUDA error'))")
-    code, _, errors = python("train.py", "0", HPCTRAIN_REPORTS="reports")
+    code, _, errors = python("train.py", FAILING_RANKS="0", HPCTRAIN_REPORTS="reports")
     assert code == 71, errors
     assert [report.kind for report in read_reports(Path("reports"))] == ["device"]
 
@@ -124,11 +191,11 @@ print("still waiting")
 
 
 @pytest.mark.parametrize("fail", ["raise ", "run"])
-def test_an_exception_after_join_leaves_the_run_complete_and_the_script_unfinished(fail):
+def test_an_exception_after_join_leaves_the_run_and_the_script_unfinished(fail):
     ending = f"main(); track.join(); {fail}(OSError(5, 'Input/output error'))"
     Path("train.py").write_text(TRAINING + FRAMEWORK + ending)
     code, _, errors = python("train.py", HPCTRAIN_REPORTS="reports")
-    assert (code, state()) == (71, "complete"), errors
+    assert (code, state()) == (71, "failed"), errors
     assert Path("run", SCRIPT_UNFINISHED_FILE).exists()
 
 
@@ -193,7 +260,7 @@ del model, optimizer
         assert float(output) == restored_weight
 
 
-def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks):
+def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks, monkeypatch):
     for ending, failing_ranks, expected in (
         ("sys.exit(main())", "01", (3, "failed")),
         ("raise SystemExit(main())", "01", (3, "failed")),
@@ -201,7 +268,8 @@ def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks):
         ("raise SystemExit(main())", "01", (0, "complete")),
     ):
         Path("train.py").write_text(TRAINING + ending)
-        done = run_ranks(2, *RUN, "--ddp", "train.py", *failing_ranks)
+        monkeypatch.setenv("FAILING_RANKS", failing_ranks)
+        done = run_ranks(2, *RUN, "--ddp", "train.py")
         assert (done.returncode, state()) == expected, done.stderr
     assert read_status(Path("run")).step == 4
 

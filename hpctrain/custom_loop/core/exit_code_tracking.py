@@ -1,81 +1,96 @@
-"""Records the exit code of a script, which Python does not pass to atexit handlers."""
+"""Records the exit code of a script, which Python does not pass to atexit handlers.
+
+Python has no hook for an uncaught `SystemExit`. It only reads the exception's `code` before it runs
+those handlers, so this module watches that attribute.
+"""
 
 from __future__ import annotations
 
-import builtins
+import ctypes
 import gc
 import sys
 import threading
-from typing import NoReturn
+from collections.abc import Callable
+from functools import cache
+from typing import Any, NoReturn
 
-from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
-from hpctrain.transport.failure_detection.failure_reports import record_exit, record_exit_code
+from hpctrain.transport.failure_detection.failure_reports import record_exit
 from hpctrain.transport.failure_detection.failure_reports import (
     recorded_exit_code as recorded_exit_code,
 )
 
+_TAKES_TUPLE_AND_KEYWORDS = 3  # METH_VARARGS | METH_KEYWORDS
 
-class _ExitCodeRecorder:
-    """Records the code of a `SystemExit`, and clears it again if the script catches the exception.
 
-    The recorder is stored in the exception and freed with it. A caught exception is freed while the
-    script is running. An uncaught one is freed only when no Python frame is left.
-    """
+class _MethodDefinition(ctypes.Structure):
+    """CPython's `PyMethodDef`."""
 
-    def __init__(self, error: SystemExit) -> None:
-        self.code = exit_code_for_exception(error)
-        record_exit(error)
+    _fields_ = (
+        ("name", ctypes.c_char_p),
+        ("function", ctypes.c_void_p),
+        ("flags", ctypes.c_int),
+        ("doc", ctypes.c_char_p),
+    )
 
-    def __del__(self) -> None:
-        if sys.is_finalizing() or recorded_exit_code() != self.code:
-            return
-        # If the script's code is still running, it has caught the exception.
-        if sys._getframe().f_back is not None and threading.main_thread().is_alive():
-            record_exit_code(0)
+
+class _BuiltinFunction(ctypes.Structure):
+    """The `PyCFunctionObject` of CPython 3.10 and 3.11."""
+
+    _fields_ = (
+        ("header", ctypes.c_char * object.__basicsize__),
+        ("definition", ctypes.c_void_p),
+        ("owner", ctypes.c_void_p),
+        ("module", ctypes.c_void_p),
+        ("weak_references", ctypes.c_void_p),
+        ("vectorcall", ctypes.c_void_p),
+    )
 
 
 def patch_exit_to_record_code() -> None:
-    """Wrap `sys.exit`, `exit` and `quit` so that their exit code is recorded.
+    """Record the code of the `SystemExit` that ends this process, wherever it is raised."""
+    _watch_code_attribute()
+    if sys.version_info < (3, 12):
+        # There, `sys.exit` creates no exception object unless a handler needs one.
+        _redirect_builtin(sys.exit, _raise_exit)
+        sys.exit = _raise_exit
 
-    `import hpctrain` calls it, because `sys.exit(main())` looks up the function before it trains.
-    `hpctrain run` also sees a plain `raise SystemExit`; otherwise see `record_system_exit`.
+
+@cache
+def _watch_code_attribute() -> None:
+    """Replace `SystemExit.code` with a property that notices the interpreter's own reading."""
+    (attributes,) = gc.get_referents(vars(SystemExit))  # the dictionary behind the read-only view
+    slot = attributes["code"]
+
+    def read_code(request: SystemExit) -> object:
+        is_uncaught = sys._getframe().f_back is None  # no Python code is left that could catch it
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        # An exit from an exception hook only follows the exception, which Python has stored.
+        if is_uncaught and is_main_thread and not hasattr(sys, "last_value"):
+            record_exit(request)
+        return slot.__get__(request)
+
+    attributes["code"] = property(read_code, slot.__set__, slot.__delete__)
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(SystemExit))
+
+
+def _raise_exit(code: object = None, /) -> NoReturn:
+    """Do what `sys.exit` does."""
+    raise SystemExit() if code is None else SystemExit(code)
+
+
+def _redirect_builtin(builtin: Callable[..., Any], target: Callable[..., Any]) -> None:
+    """Make a built-in function call `target`, also where a script has already looked it up.
+
+    That is so after `from sys import exit`, and in `sys.exit(main())` if `main` imports hpctrain.
     """
-    for module, name in ((sys, "exit"), (builtins, "exit"), (builtins, "quit")):
-        # `python -S` does not define `exit` and `quit`.
-        if hasattr(module, name):
-            setattr(module, name, _exit_and_record)
-
-
-def record_system_exit() -> None:
-    """Record the exit code of a `SystemExit` that is propagating out of the training loop.
-
-    The loop's generator must call this when Python closes it during unwinding. The exception cannot
-    be found any more once the atexit handlers run.
-    """
-    # Find the script's frame, which is the first caller outside this package.
-    frame = sys._getframe(1)
-    package = __name__.partition(".")[0]
-    while frame.f_back and str(frame.f_globals.get("__name__")).partition(".")[0] == package:
-        frame = frame.f_back
-    for obj in gc.get_objects():
-        if issubclass(type(obj), SystemExit):
-            trace = obj.__traceback__  # None before Python 3.12 while it propagates
-            if trace is None or trace.tb_frame is frame:
-                attach_exit_code_recorder(obj)
-
-
-def _exit_and_record(code: object = None) -> NoReturn:
-    """Raise `SystemExit` like `sys.exit`, and record its code."""
-    # No local variable may hold the exception: with its traceback that would be a cycle.
-    raise attach_exit_code_recorder(SystemExit() if code is None else SystemExit(code))
-
-
-def attach_exit_code_recorder(error: SystemExit) -> SystemExit:
-    """Make a `SystemExit` of the main thread record its exit code for atexit handlers.
-
-    Returns the same exception.
-    """
-    on_main_thread = threading.current_thread() is threading.main_thread()
-    if on_main_thread and "_hpctrain_marker" not in vars(error):
-        vars(error)["_hpctrain_marker"] = _ExitCodeRecorder(error)
-    return error
+    if not isinstance(builtin, type(len)):  # somebody has replaced it with Python code
+        return
+    # Python calls `function(owner, arguments, keywords)`, which is how `PyObject_Call` is called.
+    call = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p)
+    definition = _MethodDefinition(builtin.__name__.encode(), call, _TAKES_TUPLE_AND_KEYWORDS)
+    for needed in (definition, target):  # they must outlive this module
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(needed))
+    fields = _BuiltinFunction.from_address(id(builtin))
+    fields.definition = ctypes.addressof(definition)
+    fields.owner = id(target)
+    fields.vectorcall = None

@@ -106,8 +106,6 @@ class Finalization:
     def _finalize_unless_failing(self) -> None:
         """End the training and make the calls, unless the script may be failing. Collective."""
         error = sys.exc_info()[1]
-        if isinstance(error, SystemExit):
-            exit_code_tracking.attach_exit_code_recorder(error)
         is_orderly = isinstance(error, SystemExit) and (
             exit_code_for_exception(error) in _ORDERLY_EXITS
         )

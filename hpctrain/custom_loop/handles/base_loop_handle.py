@@ -31,6 +31,7 @@ from hpctrain.custom_loop.updates.hooks import Stage
 from hpctrain.errors import (
     EXIT_COMPLETE,
     EXIT_INTERNAL,
+    EXIT_STOPPED,
     EXIT_USAGE,
     HpctrainError,
     UsageError,
@@ -45,7 +46,6 @@ from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exc
 from hpctrain.transport.failure_detection.failure_reports import (
     excuse_hidden_errors,
     get_hidden_error,
-    record_exit_code,
 )
 
 if TYPE_CHECKING:
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
 
     from hpctrain.batch import BatchConfig
     from hpctrain.custom_loop.batch_size.arguments import LrScaling
+    from hpctrain.custom_loop.resume.completed_run import CompletedRun
     from hpctrain.custom_loop.resume.resume_manager import ResumeManager
     from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
     from hpctrain.custom_loop.resume.withheld_run import WithheldRun
-    from hpctrain.runs.run_folder import RunFolder
     from hpctrain.state import Stateful
 
 log = logging.getLogger(__name__)
@@ -106,8 +106,6 @@ class LoopHandle:
         if self._context.observer is None and not comm.is_simulated:
             self._context.observer = StepObserver(comm, model)
         if self._context.abort_guard:
-            # The script is still running, so it must have caught any earlier `SystemExit`.
-            record_exit_code(0)
             exit_handlers.register(self._finish_or_abort_at_exit)
         if self.rank == 0 and not model.is_confirmed_by_track:
             confirm_methods(model, {}, self.size)
@@ -319,7 +317,6 @@ class LoopHandle:
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop.checks.script_checks import ScriptChecks
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
-        from hpctrain.runs.run_folder import RunFolder
 
         random.setstate(rng_state)
         if self._context.resume_manager:
@@ -344,9 +341,8 @@ class LoopHandle:
         )
         manager.listener = ScriptChecks(manager, self.rank)
         self._context.resume_manager = manager
+        self._context.completed_run = None
         if self.rank == 0:
-            folder = manager.lock.run.folder  # copied, so that its writer can be freed
-            self._context.last_folder = RunFolder(folder.path, folder.attempt)
             # `reconcile` has printed its rules already, but a checkpoint may bring other settings.
             has_changed = describe_rules(self.model) != rules_before_resume
             model = self.model if self.model.is_confirmed_by_track or has_changed else None
@@ -510,7 +506,8 @@ class LoopHandle:
         if self._is_closed or self._is_joined:
             return
         error = sys.exc_info()[1]
-        may_fail = error is not None and not isinstance(error, (StopIteration, SystemExit))
+        is_harmless = error is None or isinstance(error, StopIteration)
+        may_fail = not is_harmless and not (isinstance(error, SystemExit) and not error.code)
         can_defer = self._context.abort_guard and self._context.resume_manager
         if can_defer and (may_fail or exit_code_tracking.recorded_exit_code()):
             # `join` was called from a `finally` or `except` block. Whether the run is complete is
@@ -577,6 +574,8 @@ class LoopHandle:
                 self._wait_for_all_ranks()
             is_last_handle = context.handles == [self]
             if context.resume_manager and is_last_handle:
+                if context.abort_guard and not self.watchdog.has_script_ended:
+                    context.resume_manager.prepare_for_failure_after_join()
                 context.resume_manager.checkpoint_at_loop_end()
         except Exception as error:
             log.info("%s: %s", type(error).__name__, error)
@@ -621,11 +620,12 @@ class SharedTrainingServices:
     ranks when one fails.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, rank: int) -> None:
+        self.rank = rank
         self.handles: list[LoopHandle] = []
         self.resume_manager: ResumeManager | None = None
-        self.last_folder: RunFolder | None = None
-        """The run folder of the script's latest training, on rank 0."""
+        self.completed_run: CompletedRun | None = None
+        """The script's latest training, if it is complete."""
         self.observer: StepObserver | None = None
         """Warns of slow nodes and loss spikes; None if the ranks are simulated."""
         self.abort_guard: AbortAllRanksGuard | None = None
@@ -696,6 +696,8 @@ class SharedTrainingServices:
         if self.resume_manager:
             if self.resume_manager.measurement:
                 self.resume_manager.measurement.close(collective=not code)
+            if self.abort_guard and not code and not self.resume_manager.reporter.has_ended:
+                self.completed_run = self.resume_manager.describe_completed_run()
             self._withheld_run = self.resume_manager.log_exit_and_unlock(code)
             self.resume_manager = None
         if self._watchdog:
@@ -715,8 +717,8 @@ class SharedTrainingServices:
     def revoke_completion(self, code: int) -> None:
         """Mark the latest training as failed, because a rank exits with `code` after it. Local."""
         self.end_withheld_run(code)
-        if self.last_folder:
-            self.last_folder.revoke_completion(code)
+        if self.completed_run and self.rank == 0:
+            self.completed_run.revoke(code)
 
     def log_job_abort(self, code: int) -> None:
         """Record in the output directory that this rank is aborting the job with `code`. Local.
@@ -726,6 +728,8 @@ class SharedTrainingServices:
         self.end_withheld_run(code or EXIT_INTERNAL)
         if self.resume_manager:
             self.resume_manager.record_abort(code)
+        elif self.completed_run and code not in (EXIT_COMPLETE, EXIT_STOPPED):
+            self.completed_run.revoke(code)
 
 
 _CONTEXTS: WeakKeyDictionary[Communicator, SharedTrainingServices] = WeakKeyDictionary()
@@ -736,7 +740,7 @@ def get_training_services(comm: Communicator) -> SharedTrainingServices:
 
     It is created on first use.
     """
-    return _CONTEXTS.setdefault(comm, SharedTrainingServices())
+    return _CONTEXTS.setdefault(comm, SharedTrainingServices(comm.rank))
 
 
 def communicator_or_world(comm: Communicator | None) -> Communicator:
@@ -773,4 +777,6 @@ def finish_previous_training(comm: Communicator | None) -> Communicator:
     get_training_services(comm).end_withheld_run(EXIT_COMPLETE)
     for handle in [handle for handle in get_training_services(comm).handles if handle._is_joined]:
         handle._finish_training()
+    if completed := get_training_services(comm).completed_run:
+        completed.early_step = None  # a script that goes on has left the loop on purpose
     return comm

@@ -11,6 +11,7 @@ from typing import Any
 from hpctrain.custom_loop.resume.script_completion import has_script_finished
 from hpctrain.errors import warn_user
 from hpctrain.runs.environment_info import ARGV
+from hpctrain.runs.nested_runs import is_training_complete
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import read_status
@@ -46,7 +47,7 @@ class Relaunch:
         """Read how the last job ended, and fill in `facts`. Local, on rank 0."""
         self.facts["script_checksum"] = script_checksum()
         status = read_status(self._folder.path)
-        if status is None or status.state != "complete":
+        if status is None or not is_training_complete(self._folder.path, status):
             return {}
         command, checksum = _read_command_and_checksum(self._folder, self._step)
         self.facts["completed_by"] = {"command": command, "step": self._step}

@@ -23,7 +23,6 @@ import torch
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
-from hpctrain.custom_loop.core import exit_code_tracking
 from hpctrain.custom_loop.core.collectives import broadcast_object
 from hpctrain.custom_loop.core.env_vars import WALLTIME_VAR
 from hpctrain.custom_loop.core.watchdog import TrainingLoopWatchdog
@@ -34,6 +33,7 @@ from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.model.step_observer import StepObserver
 from hpctrain.custom_loop.resume import script_completion
+from hpctrain.custom_loop.resume.completed_run import CompletedRun
 from hpctrain.custom_loop.resume.loop_checkpoints import MEASUREMENT, LoopCheckpoints
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
@@ -120,6 +120,8 @@ class ResumeManager:
         self._has_warmed_up = False
         self._last_step: int | None = None
         self._has_host_buffers = False
+        self._has_left_loop = False
+        """True if the script has left its latest loop early."""
         self.observer: StepObserver | None = None
         """Times the steps, which must not include the waiting at a batch boundary."""
         with ExitStack() as on_error:
@@ -273,7 +275,7 @@ class ResumeManager:
             try:
                 yield index
             except GeneratorExit:
-                exit_code_tracking.record_system_exit()
+                self._has_left_loop = True
                 if not sys.is_finalizing():
                     replay.visit_loop_end(loop)
                 raise
@@ -322,6 +324,7 @@ class ResumeManager:
 
     def _end_outer_loop(self) -> None:
         """Write the checkpoint of an outermost loop that has run to its end. Collective."""
+        self._has_left_loop = False
         self._rendezvous()
         self.checkpoints.note_loop_end()
         self.checkpoint_at_loop_end(at_join=False)
@@ -421,6 +424,8 @@ class ResumeManager:
         """Reserve the memory for a loop's checkpoints; in the first loop, also warn. Local."""
         if not self._has_warmed_up:
             self.listener.on_first_update()
+            if self._comm.rank == 0:
+                script_completion.remove_earlier_marker(self.lock.run.folder.path)
         if self._comm.rank == 0 and not (self.position.loops.depth or self.position.has_known_end):
             report_open_end()
         self.checkpoints.preallocate(report_size=not self._has_warmed_up)
@@ -492,6 +497,18 @@ class ResumeManager:
     def withhold_final_checkpoint(self) -> None:
         """Keep a checkpoint that `join` writes from counting before the script's exit. Local."""
         self._run_manager.checkpointer.withholds_saves = True
+
+    def prepare_for_failure_after_join(self) -> None:
+        """Make sure that a loop that was left early can resume if the script fails later. Local."""
+        checkpointer = self._run_manager.checkpointer
+        if self._has_left_loop and checkpointer.config.keep == 1:
+            checkpointer.withholds_saves = True  # it would replace the only other checkpoint
+
+    def describe_completed_run(self) -> CompletedRun:
+        """Return what a later failure of the script has to undo. Local."""
+        checkpointer = self._run_manager.checkpointer
+        is_early = self._has_left_loop and not checkpointer.is_withheld
+        return CompletedRun(self.lock.run.folder, checkpointer.saved_step if is_early else None)
 
     def log_exit_and_unlock(self, code: int) -> WithheldRun | None:
         """Write the job's exit status to the output directory, and release its lock. Local.

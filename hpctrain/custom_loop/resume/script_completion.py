@@ -7,6 +7,7 @@ training keeps a marker until the process exits successfully. All functions are 
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 from hpctrain.custom_loop.core.exit_code_tracking import recorded_exit_code
@@ -34,6 +35,12 @@ def mark_until_exit(folder: Path) -> None:
         raise make_write_error(folder, error) from None
     _markers.append(marker)
     exit_handlers.register(remove_markers_after_success)
+
+
+def remove_earlier_marker(folder: Path) -> None:
+    """Forget that an earlier job has ended a training, because this job trains on."""
+    with suppress(OSError):  # the checkpoints will report an unwritable folder
+        (folder / SCRIPT_UNFINISHED_FILE).unlink()
 
 
 def keep_markers() -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from hpctrain.clock import ProgressSnapshot
+from hpctrain.custom_loop.resume.completed_run import CompletedRun
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED
+from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
+from hpctrain.runs.lock.open_run import publish_withheld_checkpoint
 from hpctrain.runs.run_folder import FinalState, RunFolder, make_write_error
 
 
@@ -14,7 +17,7 @@ class WithheldRun:
 
     In that checkpoint, a loop that was left early is finished. Until the exit it therefore has a
     provisional name, and the run stays locked and "running". Commands that read a model find it
-    under that name. The next launch publishes it if the run was moved, and else renames it aside.
+    under that name. If it is left so, the next launch renames it aside.
 
     Args:
         rank: This rank.
@@ -34,8 +37,7 @@ class WithheldRun:
         self._lock = lock
         self._checkpointer = checkpointer
         self._progress = progress
-        # The run's logs and their background writer are closed already.
-        self._folder = RunFolder(lock.run.folder.path, lock.run.folder.attempt)
+        self._run = CompletedRun(lock.run.folder)
         checkpointer.before_change = lock.run.check_lease
 
     def end(self, code: int) -> None:
@@ -44,20 +46,25 @@ class WithheldRun:
         Raises:
             WriteError: The checkpoint could not be published.
         """
-        is_in_place = self._folder.path.exists()  # the script may have moved or deleted it
-        if is_in_place and self._rank == 0:
+        has_news = self._rank == 0 or code not in (EXIT_COMPLETE, EXIT_STOPPED)
+        folder = self._run.find_folder() if has_news else None  # the script may have moved it
+        if folder and self._rank == 0:
             if code == EXIT_COMPLETE:
-                self._publish_checkpoint()
+                self._publish_checkpoint(folder)
             states: dict[int, FinalState] = {EXIT_COMPLETE: "complete", EXIT_STOPPED: "stopped"}
             state = states.get(code, "failed")
             at = self._progress
-            self._folder.write_final_status(state, at.step, at.samples, at.epoch, code)
-        elif is_in_place and code not in (EXIT_COMPLETE, EXIT_STOPPED):
-            self._folder.record_abort(self._rank, code)
+            folder.write_final_status(state, at.step, at.samples, at.epoch, code)
+        elif folder:
+            folder.record_abort(self._rank, code)
         self._lock.exit_stack.close()
 
-    def _publish_checkpoint(self) -> None:
+    def _publish_checkpoint(self, folder: RunFolder) -> None:
         try:
-            self._checkpointer.publish_checkpoint()
+            if folder.path == self._lock.run.folder.path:
+                self._checkpointer.publish_checkpoint()
+                return
+            for path in manifest.list_withheld(folder.checkpoints):
+                publish_withheld_checkpoint(path)
         except OSError as error:
-            raise make_write_error(self._folder.checkpoints, error) from None
+            raise make_write_error(folder.checkpoints, error) from None

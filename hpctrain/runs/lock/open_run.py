@@ -234,27 +234,29 @@ def _select_and_lock_folder(
 def _settle_withheld_checkpoint(lease: RunFolderLock) -> None:
     """Publish or set aside a final checkpoint that a script has left (`withheld_run.py`).
 
-    A script publishes it only in the run's original folder. If it is left there, the script has
-    failed or was killed, and the run must train on, also in a copy.
+    It counts only if the script is known to have exited with 0. A copy of the run that was made
+    before that exit learns this from the original folder.
     """
     for path in manifest.list_withheld(RunFolder(lease.run).checkpoints):
         status = read_status(lease.run)
         has_failed = status is not None and status.state != "running"
-        step, attempt = map(int, re.findall(r"\d+", path.name))
-        aside = path.with_suffix(f".unused-{attempt}")
         original = leases.find_original_folder(lease.run, lease.number - 1)
-        names_there = _list_checkpoint_names(original) if original else {path.name}
-        if has_failed or names_there & {path.name, aside.name}:
+        names_there = _list_checkpoint_names(original) if original else set()
+        aside = path.with_suffix(path.suffix.replace("end", "unused"))
+        if has_failed or path.stem not in names_there or names_there & {path.name, aside.name}:
             path.rename(aside)
-            warn_user(f"the script did not exit with 0, so the run trains on; {aside} is kept")
-            continue
-        manifest.finalize_checkpoint_folder(path, step, attempt)
-        if path.stem not in names_there:
             warn_user(
-                "warning: the run was moved before its script exited, and counts as complete "
-                f"after step {step:,}. If the script had not finished, delete "
-                f"{path.with_suffix('')} and launch it again"
+                f"the script is not known to have exited with 0, so the run trains on; {aside} is "
+                "kept"
             )
+        else:
+            publish_withheld_checkpoint(path)
+
+
+def publish_withheld_checkpoint(path: Path) -> None:
+    """Give a withheld checkpoint its final name. Rank 0 only."""
+    step, attempt = map(int, re.findall(r"\d+", path.name))
+    manifest.finalize_checkpoint_folder(path, step, attempt)
 
 
 def _list_checkpoint_names(run: Path) -> set[str]:

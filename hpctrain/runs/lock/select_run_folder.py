@@ -119,6 +119,9 @@ def warn_if_purged(path: Path) -> None:
 
 def _ever_wrote_checkpoint(path: Path) -> bool:
     """Return True if the run once wrote a checkpoint. A completed run may have written none."""
+    checkpoints = RunFolder(path).checkpoints
+    if manifest.list_withheld(checkpoints) or any(checkpoints.glob("step-*.unused-*")):
+        return False  # its only one does not count, because the script has failed
     metrics_path = RunFolder(path).metrics
     if file_mode(metrics_path):
         lines = read_lines_reversed(metrics_path, b'"checkpoint"')
