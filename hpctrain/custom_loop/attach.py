@@ -37,7 +37,11 @@ from hpctrain.custom_loop.model.loop_exchange import (
 from hpctrain.custom_loop.model.rng import SameRngInOptimizerStep
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.models.sync_batchnorm import convert_to_sync_batchnorm, warn_if_batch_norm_stays_local
+from hpctrain.models.sync_batchnorm import (
+    TorchSyncBatchNorms,
+    convert_to_sync_batchnorm,
+    has_process_group,
+)
 from hpctrain.params.dtensor import is_dtensor, reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import parse_duration_arg
@@ -160,8 +164,10 @@ def attach(
         reducer.broadcast_model_state(root=0)
         if sync_batchnorm:
             record.cleanup.callback(convert_to_sync_batchnorm(model, comm.duplicate(), coordinator))
-        elif comm.rank == 0:
-            warn_if_batch_norm_stays_local(model, comm.size)
+        elif not has_process_group():  # with one, torch synchronizes its own layers
+            record.sync_batchnorms = TorchSyncBatchNorms(model, comm)
+            if record.sync_batchnorms.communicates:
+                record.cleanup.callback(record.sync_batchnorms.convert(coordinator))
         if comm.rank == 0 and reducer.comm.size > 1:
             warn_if_gradients_are_widened(model, config)
         if comm.size > 1:

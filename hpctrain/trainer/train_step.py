@@ -95,19 +95,22 @@ class StepRunner(ABC):
         ctx.regularizers.perturb_parameters(
             ctx.clock.local_step, partial(accumulate_gradients, ctx, batch)
         )
-        # A regularizer may just have made a backward pass of its own, which must not count.
-        ctx.unused_params.clear_used_flags()
         losses: list[Tensor] = []
         micro_batches = ctx.measurement.begin_step(ctx.clock.step, batch)
-        if not micro_batches:  # this rank still takes part in the exchange, with zeros
-            ctx.clipping.scale_residual_if_outlier()
-            ctx.exchange.arm(lr)
-        for position, (inputs, targets) in enumerate(micro_batches, start=1):
-            ctx.send_watchdog_heartbeat("compute")
-            ctx.measurement.begin_micro_batch(len(targets))
-            if position == len(micro_batches):  # earlier micro-batches only accumulate
+        with ctx.batchnorm_sync.synchronize_passes(len(micro_batches)) as n_missing:
+            for _ in range(n_missing):
+                ctx.batchnorm_sync.pass_padding()
+            # The passes of a regularizer and those on padding must not count.
+            ctx.unused_params.clear_used_flags()
+            if not micro_batches:  # this rank still takes part in the exchange, with zeros
+                ctx.clipping.scale_residual_if_outlier()
                 ctx.exchange.arm(lr)
-            losses.append(_backward_micro_batch(ctx, inputs, targets, batch, logs_terms=True))
+            for position, (inputs, targets) in enumerate(micro_batches, start=1):
+                ctx.send_watchdog_heartbeat("compute")
+                ctx.measurement.begin_micro_batch(len(targets))
+                if position == len(micro_batches):  # earlier micro-batches only accumulate
+                    ctx.exchange.arm(lr)
+                losses.append(_backward_micro_batch(ctx, inputs, targets, batch, logs_terms=True))
         ctx.flat.end_accumulation()
         if losses:
             loss_sums = torch.stack(losses).sum(0)

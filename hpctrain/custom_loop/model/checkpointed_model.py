@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from hpctrain.custom_loop.model.loop_exchange import LoopExchange
     from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
     from hpctrain.exchange import ExchangeConfig
+    from hpctrain.models.sync_batchnorm import TorchSyncBatchNorms
     from hpctrain.params.flat import FlatModel
     from hpctrain.sync import RuleTable
     from hpctrain.sync.replica_layout import ReplicaLayout
@@ -96,6 +97,8 @@ class CheckpointedModel:
 
         A run that began with the exchange must resume with it, because DDP rounds differently.
         """
+        self.sync_batchnorms: TorchSyncBatchNorms | None = None
+        """The layers of torch's `SyncBatchNorm`, if torch cannot synchronize them itself."""
         self._reducer: LoopExchange | None = None
         self._flat: FlatModel | None = None
         self._shard: int | None = None
@@ -184,6 +187,8 @@ class CheckpointedModel:
         parts = {f"model.{name}": get_module_state(self.user_model)}
         if self.flat:
             parts[f"model.{name}"].counters |= self.flat.layout
+        if self.sync_batchnorms:
+            parts[f"model.{name}"].counters |= self.sync_batchnorms.counters
         if self._reducer:
             parts[f"exchange.{name}"] = self._reducer.error_feedback_state()
         if rules:
@@ -216,6 +221,8 @@ class CheckpointedModel:
 
         if self.flat:
             self.flat.take_layout(parts[f"model.{name}"].counters)
+        if self.sync_batchnorms:
+            self.sync_batchnorms.load_counters(parts[f"model.{name}"].counters)
         if weights:
             load_module_state(self.user_model, parts[f"model.{name}"])
         if self._reducer:

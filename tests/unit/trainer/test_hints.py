@@ -17,7 +17,6 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.exchange import Topk
 from hpctrain.launch import torch_distributed_env
 from hpctrain.launch.site_profile import load_site_profile
-from hpctrain.models import sync_batchnorm
 from hpctrain.runs.nested_runs import choose_training_folder, find_current_training
 from hpctrain.runs.status_text import format_status
 from hpctrain.sync import FedAware
@@ -80,14 +79,6 @@ def test_a_script_gets_the_warning_of_fedaware_too(monkeypatch):
 
     run_threads(2, script)
     assert ["alpha = 1" in text for text in warnings] == [True]
-
-
-@pytest.mark.parametrize(("ranks", "count"), [(1, 0), (2, 1)])
-def test_sync_batch_norm_warns_on_several_ranks_without_a_process_group(ranks, count, monkeypatch):
-    monkeypatch.setattr(torch.distributed, "is_initialized", lambda: False)
-    monkeypatch.setattr(sync_batchnorm, "warn_user", (warnings := []).append)
-    sync_batchnorm.warn_if_batch_norm_stays_local(torch.nn.SyncBatchNorm(3), ranks)
-    assert len(warnings) == count
 
 
 def test_restarts_are_counted_as_job_scripts_count_attempts(monkeypatch):
