@@ -25,6 +25,7 @@ from hpctrain.models.loss import (
     to_original_units,
 )
 from hpctrain.models.module_snapshot import SnapshotError, preserve_module
+from hpctrain.runs.metrics.metric_name_checks import REFUSING_STEPS
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import list_validation_indices, read_observed_targets
 from hpctrain.transport.communicator import Communicator
@@ -82,7 +83,7 @@ class CustomMetrics:
         """Gather all ranks' outputs and return the user's metrics on every rank. Collective.
 
         Raises:
-            ConfigError: The function did not return a dictionary of names and numbers.
+            ConfigError: The function did not return a dictionary of valid names and numbers.
         """
         if not self._function_name:
             return {}
@@ -93,19 +94,22 @@ class CustomMetrics:
             function = import_user_function("evaluate.metrics", self._function_name, None, None)
             outputs, targets = _concat_nested_batches(shares, self._ctx)
             metrics = _validate_metric_dict(function(outputs, targets), self._function_name)
-            metrics = self._drop_invalid_names(metrics)
-        return dict(comm.broadcast_json(metrics))
+        return self._apply_name_limits(comm.broadcast_json(metrics))
 
-    def _drop_invalid_names(self, metrics: dict[str, float]) -> dict[str, float]:
-        """Drop the user's metrics whose names cannot be logged, with a warning about them.
+    def _apply_name_limits(self, metrics: dict[str, float]) -> dict[str, float]:
+        """Return the user's metrics under the names with which they can be logged. Local.
 
-        Local.
+        Raises:
+            ConfigError: A name exceeds a limit in the first steps of a new run.
         """
         ctx = self._ctx
         named = [
             (ctx.metric_names.sanitize_or_reject(name), value) for name, value in metrics.items()
         ]
-        for text in ctx.metric_names.pop_warnings().values():
+        is_new_run = ctx.run_manager.claimed_run and not ctx.run_manager.resume_checkpoint
+        for text in ctx.metric_names.pop_problems().values():
+            if is_new_run and ctx.clock.step <= REFUSING_STEPS:
+                raise ConfigError(f"evaluate.metrics: {text}")
             ctx.logger.warn(ctx.clock, text)
         return {name: value for name, value in named if name is not None}
 

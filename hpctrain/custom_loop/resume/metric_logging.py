@@ -22,7 +22,7 @@ from torch import Tensor
 
 from hpctrain.clock import IntervalTrigger, ProgressSnapshot, TrainingProgress
 from hpctrain.errors import UsageError
-from hpctrain.runs.metrics.metric_name_checks import MetricNameFilter
+from hpctrain.runs.metrics.metric_name_checks import REFUSING_STEPS, MetricNameFilter
 from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.pinned_memory import AsyncHostCopy
@@ -184,7 +184,7 @@ class MetricLogger:
         self._start_allreduce()
         has_steps = progress.step > self._window_start_step
         has_data = has_steps or any(row.sums for row in self._rows.values())
-        if any(self._comm.allgather_json(has_data or self._local_names.has_warnings)):
+        if any(self._comm.allgather_json(has_data or self._local_names.has_problems)):
             self._closed_window = self._close_metrics_window(progress)
             self._start_allreduce()
         self._finish_allreduce()
@@ -266,7 +266,7 @@ class MetricLogger:
                 else:
                     row.sums[name] = pair  # sent as text when the reduction has ended
         has_new_names = any(row.sums for row in window.rows.values())
-        has_new_names |= self._local_names.has_warnings
+        has_new_names |= self._local_names.has_problems
         message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
         self._in_flight = window, message, self._comm.iallreduce(message)
 
@@ -286,24 +286,29 @@ class MetricLogger:
     def _allgather_new_metrics(self, window: _MetricsWindow) -> list[tuple[int, WeightedSums]]:
         """All-gather the metrics logged under names that not all ranks know yet. Collective.
 
-        They have no slot in the all-reduce message. It also warns about names that exceed the
-        limits.
+        They have no slot in the all-reduce message.
+
+        Raises:
+            UsageError: On all ranks, if a name exceeds a limit in the first steps of a new run.
         """
         local = [(index, row.sums) for index, row in window.rows.items() if row.sums]
-        gathered = self._comm.allgather_json([local, self._local_names.pop_warnings()])
+        progress = window.rows[max(window.rows)].progress
+        is_early = self._first_step == 1 and progress.step <= REFUSING_STEPS
+        gathered = self._comm.allgather_json([local, self._local_names.pop_problems(), is_early])
         admit = self._all_names.sanitize_or_reject
         new: list[tuple[int, WeightedSums]] = []
-        all_warnings = []
-        for rows, warnings in gathered:
-            all_warnings.append(warnings)
+        problems: dict[str, str] = {}
+        for rows, problems_of_rank, _ in gathered:
+            problems = problems_of_rank | problems
             for index, sums in rows:
                 admitted = {name: pair for name, pair in sums.items() if admit(name) is not None}
                 new.append((index, admitted))
-        all_warnings.append(self._all_names.pop_warnings())
-        for warnings in all_warnings:
-            for limit in sorted(warnings.keys() - self._exceeded_limits):
-                self._exceeded_limits.add(limit)
-                self._logger.warn(window.rows[min(window.rows)].progress, warnings[limit])
+        problems = self._all_names.pop_problems() | problems
+        for limit in sorted(problems.keys() - self._exceeded_limits):
+            if all(is_early for _, _, is_early in gathered):
+                raise UsageError(problems[limit])
+            self._exceeded_limits.add(limit)
+            self._logger.warn(window.rows[min(window.rows)].progress, problems[limit])
         return new
 
     def _write_reduced_metrics(

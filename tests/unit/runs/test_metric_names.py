@@ -12,11 +12,14 @@ import hpctrain
 from hpctrain.analysis.report.export_rows import rows_to_csv
 from hpctrain.analysis.report.run_comparison import build_comparison_table
 from hpctrain.analysis.report.run_history import load_run_history
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.runs import run_listing, status_text
 from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
 from hpctrain.runs.status import read_status
-from hpctrain.transport.threads import run_threads
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.threads import RankError, run_threads
 from tests.support.recorded import lines
 from tests.support.trained import trained
 
@@ -46,13 +49,14 @@ def test_csv_export_escapes_formulas_but_not_negative_numbers(text, cell):
     ]
 
 
-def record(out, values_of_rank):
+def record(out, values_of_rank, first_step=1, steps=30):
     def program(comm):
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters())
         with hpctrain.track(model, optimizer, out=out, comm=comm) as track:
-            for _ in track.steps(30):
-                track.record(**values_of_rank[comm.rank])
+            for step in track.steps(steps):
+                if step + 1 >= first_step:
+                    track.record(**values_of_rank[comm.rank])
 
     run_threads(len(values_of_rank), program)
 
@@ -72,24 +76,59 @@ def test_control_characters_in_names_cannot_inject_output_lines(tmp_path):
     assert (row[0], heads[1]) == (SHOWN, f"last {SHOWN}")
 
 
-def test_names_beyond_the_limits_are_refused_once_and_training_continues(tmp_path, monkeypatch):
+LONGEST = "a" * 500
+
+
+@pytest.mark.parametrize(
+    ("names", "text"), [([LONGEST + "a"], "has 501 characters"), ("bcd", "the limit is 3 names")]
+)
+def test_a_name_beyond_a_limit_is_refused_in_the_first_steps(names, text, tmp_path, monkeypatch):
     monkeypatch.setattr(metric_name_checks, "MAX_NAMES", 3)
-    longest = "a" * 500
-    record(tmp_path, [{longest: 1, "b": 2}, {longest + "a": 3, "c": 4, "d": 5, "e": 6, "f": 7}])
+    with pytest.raises(RankError, match=f"UsageError: .*{text}"):
+        record(tmp_path, [{"a": 1}, dict.fromkeys(names, 1)])
+    assert all(line["step"] <= metric_name_checks.REFUSING_STEPS for line in lines(tmp_path))
+
+
+def test_names_at_the_limits_are_recorded(tmp_path, monkeypatch):
+    monkeypatch.setattr(metric_name_checks, "MAX_NAMES", 3)
+    record(tmp_path, [{LONGEST: 1, "b": 2}, {"b": 2, "c": 3}])
+    assert lines(tmp_path)[-1]["metrics"] == {LONGEST: 1, "b": 2, "c": 3}
+    assert not lines(tmp_path, "note")
+
+
+def test_a_late_name_beyond_a_limit_does_not_end_the_run(tmp_path, monkeypatch):
+    monkeypatch.setattr(metric_name_checks, "MAX_NAMES", 3)
+    values = [{LONGEST: 1, LONGEST + "a": 2}, {LONGEST + "b": 3, "c": 4, "d": 5, "e": 6}]
+    record(tmp_path, values, first_step=21)
     assert (read_status(tmp_path).state, lines(tmp_path)[-1]["step"]) == ("complete", 30)
-    assert all(line["metrics"] == {longest: 1, "b": 2, "c": 4} for line in lines(tmp_path))
+    recorded = lines(tmp_path)[-1]["metrics"]
+    assert sorted(recorded.values()) == [1, 2, 3]
+    assert {len(name) for name in recorded} == {500}
     count, length = (line["text"] for line in lines(tmp_path, "note"))
     assert "the limit is 3 names" in count
-    assert "its name has 501 characters, and the limit is 500" in length
+    assert "has 501 characters: the limit is 500" in length
+
+
+def test_a_resumed_run_is_not_refused_for_a_name(tmp_path):
+    record(tmp_path, [{"a": 1}], steps=2)
+    record(tmp_path, [{LONGEST + "a": 2}], steps=5)
+    assert (read_status(tmp_path).state, lines(tmp_path)[-1]["step"]) == ("complete", 5)
+    assert list(lines(tmp_path)[-1]["metrics"].values()) == [2]
 
 
 def odd_metrics(outputs, targets):
-    return {FORGED: 1.0, "a" * 501: 2.0}
+    return {FORGED: 1.0, LONGEST + "a": 2.0}
 
 
-def test_the_names_of_an_evaluation_have_the_same_limits():
+def test_the_names_of_an_evaluation_have_the_same_limits(tmp_path):
     tree = {"data": {"kind": "digits"}, "model": {"kind": "logistic"}, "lr": {"base": 0.1}}
-    tree |= {"train": {"steps": 1}, "evaluate": {"metrics": f"{__name__}:odd_metrics"}}
-    folder = trained(tree, [0]).folder
-    assert lines(folder, "eval")[-1]["metrics"] == {SHOWN: 1.0}
-    assert "the limit is 500" in lines(folder, "note")[-1]["text"]
+    tree |= {"evaluate": {"metrics": f"{__name__}:odd_metrics"}}
+    short = load_config_from_dict(tree | {"train": {"steps": 1}})
+    options = TrainCommandOptions(out=tmp_path / "run")
+    with pytest.raises(RankError, match="ConfigError: .*the limit is 500"):
+        run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), short, options))
+    folder = trained(tree | {"train": {"steps": 11}}, [0, 0]).folder
+    recorded = lines(folder, "eval")[-1]["metrics"]
+    assert {name[:30]: value for name, value in recorded.items()} == {SHOWN: 1, LONGEST[:30]: 2}
+    (note,) = [line for line in lines(folder, "note") if "the limit is 500" in line["text"]]
+    assert note["step"] == 11
