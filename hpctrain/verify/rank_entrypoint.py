@@ -14,8 +14,11 @@ from pathlib import Path
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.launch import torch_distributed_env
 from hpctrain.verify import run_user_script, training_trace
+from hpctrain.verify.saved_files import watch_saved_files
+from hpctrain.verify.shared_names import RECORDED_LAYER_DIR, SAVED_FILES_DIR
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.trace_recorder import ScriptRecorder
+from hpctrain.verify.trial_files.protection import protect_files
 
 _LOSSY_MODULES = (
     "hpctrain.exchange.int4_allreduce",
@@ -68,7 +71,9 @@ def main(folder: Path, steps: int, epoch: int, limit_s: float, argv: list[str]) 
         run_user_script.write_trace_and_exit(recorder.trace, folder, rank, size)
 
     recorder = ScriptRecorder(steps, epoch, keep_values=rank == 0, end=finish)
-    install_torch_hooks(recorder, folder.parent / "saved")
+    install_torch_hooks(recorder)
+    watch_saved_files(recorder, folder.parent / SAVED_FILES_DIR)
+    protect_files(folder.parent, RECORDED_LAYER_DIR)
     run_user_script.run_and_record_script(argv, recorder, limit_s)
 
 

@@ -30,10 +30,11 @@ from hpctrain.errors import EXIT_STOPPED
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.launch import torch_distributed_env
 from hpctrain.verify import run_user_script, state_snapshot, training_trace
-from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
+from hpctrain.verify.monkeypatch import monkeypatch
 from hpctrain.verify.state_snapshot import ScriptStateCollector, StateSnapshot, ValueSummary
 from hpctrain.verify.trace_recorder import optimizer_parameters
 from hpctrain.verify.training_trace import TrainingTrace
+from hpctrain.verify.trial_files.protection import protect_files
 from hpctrain.verify.truncate_epochs import shorten_epochs
 
 _MAX_EPOCHS = 12
@@ -58,8 +59,8 @@ class ResumeJobSettings:
     They give the epoch length, the seed, and the step after which to stop.
     """
 
-    save_dir: Path
-    """The directory to which `torch.save` is redirected."""
+    layer_name: str
+    """The subfolder of the scratch folder that takes the files that the script writes."""
     updates_per_epoch: int
     """The number of updates to which epochs are shortened; 0 leaves them at full length."""
     batches_per_update: int
@@ -141,7 +142,7 @@ class ResumeJobRecorder:
     def install_recording_hooks(self) -> None:
         """Monkeypatch torch and `hpctrain.track` so that the script's training steps are recorded.
 
-        It also shortens epochs, redirects `torch.save` to a scratch directory and seeds the RNGs.
+        It also shortens epochs and seeds the RNGs.
         """
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
@@ -152,17 +153,16 @@ class ResumeJobRecorder:
         monkeypatch(Tensor, "backward", self._record_loss)
         torch_optimizer.register_optimizer_step_pre_hook(self._before_optimizer_step)
         torch_optimizer.register_optimizer_step_post_hook(self._after_optimizer_step)
-        redirect_saved_files(self, self._plan.save_dir)
+        monkeypatch(torch, "save", self._record_saved_file)
         if updates := self._plan.updates_per_epoch:
             shorten_epochs(updates, self._plan.batches_per_update, self._on_epoch_shortened)
         _seed_unseeded_rngs(self._plan.seed + self._rank)
 
-    def on_file_saved(self, file: str, name: str) -> None:
+    def _record_saved_file(self, save: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         """Record the name of a file that the script saves before its next optimizer step."""
-        self._update.files.append(name)
-
-    def on_file_loaded(self, file: str) -> None:
-        """Do nothing when the script loads a file: the effect shows in its recorded variables."""
+        if isinstance(f, str | os.PathLike):
+            self._update.files.append(os.path.basename(f))
+        save(obj, f, *args, **kwargs)
 
     def _on_epoch_shortened(self) -> None:
         self.trace.shortened = True
@@ -331,6 +331,7 @@ def main(folder: Path, limit_s: float, argv: list[str]) -> None:
     plan = training_trace.load_pickled(folder / "plan")
     recorder = ResumeJobRecorder(plan, folder, launch.rank, end)
     recorder.install_recording_hooks()
+    protect_files(folder.parent, plan.layer_name)
     run_user_script.run_and_record_script(argv, recorder, limit_s)
 
 

@@ -60,13 +60,11 @@ def run_resume_test(
         updates_per_epoch = max(8, 2 * ranks)
     else:
         updates_per_epoch = max(4, 2 * ranks)
-    plan = ResumeJobSettings(
-        folder / "saved-straight", updates_per_epoch, passes, seed=_SEED_STRIDE
-    )
+    plan = ResumeJobSettings("files-straight", updates_per_epoch, passes, seed=_SEED_STRIDE)
     baseline = run("straight", chain="straight", plan=plan)
     # The script may have failed because its epochs were shortened, so retry with full epochs.
     if any(job.error for job in baseline) and baseline[0].shortened:
-        plan = replace(plan, save_dir=folder / "saved-whole", updates_per_epoch=0)
+        plan = replace(plan, layer_name="files-whole", updates_per_epoch=0)
         baseline = run("whole", chain="whole", plan=plan)
     total = min(len(job.history) for job in baseline)
     if any(job.error for job in baseline) or total < 2:
@@ -78,7 +76,7 @@ def run_resume_test(
         done = sum(len(job[0].history) for job in jobs)
         if stop != _NO_STOP and stop <= done:  # the previous stop was delayed past this one
             continue
-        plan = replace(plan, save_dir=folder / "saved-stopped", seed=_SEED_STRIDE * (len(jobs) + 1))
+        plan = replace(plan, layer_name="files-stopped", seed=_SEED_STRIDE * (len(jobs) + 1))
         last = updates[-1] if stop == _NO_STOP else updates[stop - 1]
         # If the update ends a loop, the job must run past it to write the loop's checkpoint.
         if last.ends_loop:

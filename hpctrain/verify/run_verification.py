@@ -25,12 +25,16 @@ from hpctrain.verify.shared_names import (
     FINDINGS_FILE,
     FIRST_LAUNCH_DIR,
     OUTPUT_KEY,
+    RECORDED_LAYER_DIR,
     RESUMED_LAUNCH_DIR,
+    SAVED_FILES_DIR,
 )
+from hpctrain.verify.trial_files.protection import prepare_protection
 
 _EXIT_TIMEOUT_S = 60.0
 _START_ARGUMENTS = ("-m", "hpctrain.verify.start_process")
 _OUTPUT_TAIL_LINES = 30
+_OPEN_MPI_SESSION_VARIABLES = ("OMPI_MCA_orte_tmpdir_base", "PRTE_MCA_prte_tmpdir_base")
 _SECOND_EPOCH_UPDATES = 2
 """The first epoch is cut short, so that this many recorded updates fall into a second one."""
 _RESUMED_UPDATES = 2
@@ -79,7 +83,7 @@ def verify_script(
 
     Raises:
         UsageError: The command is not a Python script.
-        BackendError: MPI cannot start here.
+        BackendError: MPI cannot start here, or the user's files cannot be protected.
     """
     python, script = _split_python_command(argv)
     environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
@@ -91,6 +95,9 @@ def verify_script(
     with tempfile.TemporaryDirectory(prefix="hpctrain-verify-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         launch, launcher_env = local_mpirun_command(ranks)
+        # Open MPI's launcher shares files with its ranks, so these must not be copied on write.
+        launcher_env |= dict.fromkeys(_OPEN_MPI_SESSION_VARIABLES, name)
+        prepare_protection(folder)
 
         def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
             command = [*launch, *python, *_START_ARGUMENTS, module, str(where)]
@@ -110,13 +117,13 @@ def verify_script(
         output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=first_epoch_updates)
         # If the script ended too early, record it again without shortening its first epoch.
         if _read_script_profile(folder).get("is_short"):
-            for subfolder in (FIRST_LAUNCH_DIR, "run", "saved"):
+            for subfolder in (FIRST_LAUNCH_DIR, "run", RECORDED_LAYER_DIR, SAVED_FILES_DIR):
                 shutil.rmtree(folder / subfolder, ignore_errors=True)
             output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=steps)
         profile = _read_script_profile(folder)
         findings = [] if profile.get("is_tracked") else [_report_missing_track_call(output)]
         if ranks > 1:
-            has_saved_files = any((folder / "saved").glob("*"))
+            has_saved_files = any((folder / SAVED_FILES_DIR).glob("*"))
             if has_saved_files and (again or not profile.get("is_tracked")):
                 record(
                     RESUMED_LAUNCH_DIR, *again, updates=_RESUMED_UPDATES, per_epoch=_RESUMED_UPDATES

@@ -30,6 +30,7 @@ from hpctrain.verify.shared_names import (
 )
 from hpctrain.verify.torch_monkeypatches import install_torch_hooks
 from hpctrain.verify.training_trace import TrainingTrace
+from hpctrain.verify.trial_files.protection import protect_files
 
 ReplayRanks = dict[str, list[int]]
 """Maps the name of each replay to the ranks whose data it uses."""
@@ -137,7 +138,8 @@ def _replay_script_and_exit(
         parts = [replay_steps.merge_as_micro_batches(parts)]
     perturb = name == _PERTURBED
     replayer = SingleProcessReplayer(parts, read_batches, traces[0], perturb=perturb, end=end)
-    install_torch_hooks(replayer, scratch)
+    install_torch_hooks(replayer)
+    protect_files(folder, f"files-{name}")
     run_user_script.run_and_record_script(argv, replayer, limit_s)
 
 

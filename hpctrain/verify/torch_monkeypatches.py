@@ -9,7 +9,6 @@ import inspect
 import random
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -23,7 +22,7 @@ from torch.utils.data import DataLoader
 import hpctrain
 from hpctrain.compat import torch_compat
 from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex
-from hpctrain.verify.redirect_torch_save import monkeypatch, redirect_saved_files
+from hpctrain.verify.monkeypatch import monkeypatch
 from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError
 
 _WRAPPER_CLASS_NAMES = ("DistributedDataParallel", "DataParallel", "OptimizedModule")
@@ -31,19 +30,16 @@ _WRAPPER_CLASS_NAMES = ("DistributedDataParallel", "DataParallel", "OptimizedMod
 _ATTENTION_ARGUMENTS = ("query", "key", "value", "attn_mask", "dropout_p", "is_causal")
 
 
-def install_torch_hooks(recorder: ScriptRecorder, folder: Path) -> None:
+def install_torch_hooks(recorder: ScriptRecorder) -> None:
     """Monkeypatch torch to report a script's batches, forward and backward passes and steps.
 
-    Args:
-        recorder: Receives the events, and may replace the data involved.
-        folder: The directory to which `torch.save` is redirected.
+    The recorder may replace the data involved.
     """
     _patch_data_loaders(recorder)
     _patch_module_call(recorder)
     _disable_dropout(recorder)
     _patch_loss_and_clipping(recorder)
     _patch_seed_functions(recorder)
-    redirect_saved_files(recorder, folder)
     _patch_model_sync_api(recorder)
     _add_pre_call_hook(LRScheduler, "step", lambda *_, **__: recorder.on_scheduler_step())
     _add_pre_call_hook(ReduceLROnPlateau, "step", recorder.on_plateau_step)

@@ -179,7 +179,7 @@ class ScriptRecorder:
         self.trace.seeds.setdefault(function, []).append(args)
         return args
 
-    def on_file_saved(self, file: str, name: str) -> None:
+    def on_file_saved(self, file: str) -> None:
         """Record after how many optimizer steps the script saved a file with `torch.save`."""
         self.trace.saved_files[file] = len(self.trace.steps)
 

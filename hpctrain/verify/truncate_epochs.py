@@ -12,7 +12,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from hpctrain.verify.redirect_torch_save import monkeypatch
+from hpctrain.verify.monkeypatch import monkeypatch
 
 _BATCH_LIMIT_ATTRIBUTE = "_hpctrain_batches"
 _MAX_DRAINED_BATCHES = 100_000

@@ -8,10 +8,11 @@ import sys
 from pathlib import Path
 
 
-def run_verify(script: Path, folder: Path) -> dict:
+def run_verify(script: Path, folder: Path, *options: str) -> dict:
     """Run `hpctrain verify --json` on a script, and return its parsed output."""
     done = subprocess.run(
-        [sys.executable, "-m", "hpctrain", "verify", "--json", "--", "python", str(script)],
+        [sys.executable, "-m", "hpctrain", "verify", "--json", *options,
+         "--", "python", str(script)],
         cwd=folder, capture_output=True, text=True, check=False,
     )  # fmt: skip
     assert done.stdout, done.stderr

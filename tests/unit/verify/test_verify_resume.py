@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader
 
-from hpctrain.verify import redirect_torch_save, truncate_epochs
+from hpctrain.verify import saved_files, truncate_epochs
 from hpctrain.verify.check_gradient import VerificationTraces, check_averaged_gradient
 from hpctrain.verify.compare_resume import compare_resumed_run
 from hpctrain.verify.compare_traces import compare_with_single_process
@@ -154,23 +153,19 @@ def test_a_truncated_loader_reports_its_true_length(monkeypatch):
     assert [len(long), len([*long]), len(short), len([*short])] == [9, 9, 5, 5]
 
 
-def test_saving_renaming_and_copying_are_redirected_to_the_scratch_folder(tmp_path, monkeypatch):
-    patch = redirect_torch_save.monkeypatch
-
-    def patch_until_teardown(owner, name, wrapper):
-        monkeypatch.setattr(owner, name, getattr(owner, name))
-        patch(owner, name, wrapper)
-
-    monkeypatch.setattr(redirect_torch_save, patch.__name__, patch_until_teardown)
+def test_a_saved_file_is_recognized_after_renaming_and_copying(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    redirect_torch_save.redirect_saved_files(
-        ScriptRecorder(1, 1, keep_values=False, end=print), tmp_path / "aside"
-    )
+    torch.save(6, "data.pt")
+    for name in ("save", "load"):
+        monkeypatch.setattr(torch, name, getattr(torch, name))
+    recorder = ScriptRecorder(1, 1, keep_values=False, end=print)
+    saved_files.watch_saved_files(recorder, tmp_path / "saved")
     torch.save(7, "last.tmp")
     os.replace("last.tmp", "last.pt")
     shutil.copy("last.pt", "best.pt")
-    assert (torch.load("best.pt", weights_only=True), Path("last.tmp").exists()) == (7, False)
-    assert os.listdir() == ["aside"]
+    assert (torch.load("data.pt", weights_only=True), recorder.trace.loaded_file) == (6, "")
+    assert torch.load("best.pt", weights_only=True) == 7
+    assert recorder.trace.saved_files == {recorder.trace.loaded_file: 0}
 
 
 def test_a_script_that_ends_too_early_gets_a_warning():

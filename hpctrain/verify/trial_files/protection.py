@@ -1,0 +1,80 @@
+"""Start the protection of the user's files, and check beforehand that this machine allows it.
+
+`python -m hpctrain.verify.trial_files.protection SCRATCH FILE` is that check: it writes FILE.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from hpctrain.errors import BackendError
+from hpctrain.verify.trial_files.layer import SHARED_MEMORY, FileLayer
+from hpctrain.verify.trial_files.redirection import CallRedirector
+from hpctrain.verify.trial_files.tracer import trace_this_process
+
+_SHARED_MEMORY_FILE = "shared-memory.json"
+
+
+def prepare_protection(scratch: Path) -> None:
+    """Prepare the scratch folder for `protect_files`, and try that in a subprocess.
+
+    Raises:
+        BackendError: Files cannot be protected on this machine.
+    """
+    names = os.listdir(SHARED_MEMORY) if os.path.isdir(SHARED_MEMORY) else []
+    (scratch / _SHARED_MEMORY_FILE).write_text(json.dumps(names))
+    with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as folder:
+        file = Path(folder, "probe")
+        command = [sys.executable, "-m", __name__, str(scratch), str(file)]
+        probe = subprocess.run(command, capture_output=True, text=True, check=False)
+        if probe.returncode or file.exists():
+            reason = probe.stderr.strip().rpartition("\n")[2] or "a write was not redirected"
+            raise BackendError(
+                f"verify cannot keep the script's writes away from your files here ({reason}). "
+                "It traces the script as a debugger does: run it outside any debugger, on a "
+                "machine where `strace true` works, such as a compute node or your own computer"
+            )
+
+
+def protect_files(scratch: Path, layer_name: str) -> None:
+    """Send all later changes of files, by this process and its descendants, to a layer. Local.
+
+    Args:
+        scratch: The prepared scratch folder. Its own files are written as usual.
+        layer_name: The subfolder for the changes. Processes with the same name see each other's.
+    """
+    unprotected = [str(folder) for folder in (scratch, *_find_download_caches())]
+    shared_memory = json.loads((scratch / _SHARED_MEMORY_FILE).read_text())
+    layer = FileLayer(str(scratch / layer_name), unprotected, shared_memory)
+    trace_this_process(CallRedirector(layer))
+
+
+def _find_download_caches() -> list[Path]:
+    """Return the caches of Hugging Face and torch.hub, which each launch would else fill anew."""
+
+    def choose(variable: str, default: Path) -> Path:
+        return Path(os.path.expanduser(os.environ.get(variable) or default))
+
+    cache = choose("XDG_CACHE_HOME", Path("~/.cache"))
+    hugging_face = choose("HF_HOME", cache / "huggingface")
+    folders = [
+        choose("HF_HUB_CACHE", hugging_face / "hub"),
+        choose("HF_DATASETS_CACHE", hugging_face / "datasets"),
+        choose("TORCH_HOME", cache / "torch") / "hub",
+    ]
+    working_folder = Path.cwd()
+    return [
+        folder
+        for folder in folders
+        if os.path.isdir(folder) and not working_folder.is_relative_to(folder.resolve())
+    ]
+
+
+if __name__ == "__main__":
+    protect_files(Path(sys.argv[1]), "probe")
+    Path(sys.argv[2]).touch()
