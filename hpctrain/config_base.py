@@ -185,7 +185,8 @@ class Evaluate(Table):
     keep_best: str = ""
     """Save the model with the best validation metric as best.safetensors: the smallest "loss" or
     "rmse", or the largest "accuracy", value of `metrics` or entry of the model's
-    `per_sample_loss`. A leading minus, as in "-mae", selects the smallest value.
+    `per_sample_loss`. A leading minus, as in "-mae", selects the smallest value. A new run is
+    refused if the name of an error, such as "mae" or "val_loss", lacks it.
     """
     patience: int = Field(default=0, ge=0)
     """Early stopping: end the run after this many evaluations without improvement; 0 = never."""

@@ -30,7 +30,7 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
 
     Raises:
         DataError: The file is missing, damaged, or holds more than weights.
-        ConfigError: None of its tensors matches.
+        ConfigError: None of its tensors matches, or none of its weight matrices and kernels.
     """
     entries = unwrapped_state_dict(module)
     state = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
@@ -44,10 +44,14 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         if state[name].is_complex() and saved[name].shape == (*state[name].shape, 2):
             state[name] = torch.view_as_real(state[name])  # complex128 is exported as real pairs
     matched = {n for n, value in saved.items() if n in state and state[n].shape == value.shape}
-    if not matched:
+    # A bias or a counter matches by chance, even if the file is that of another architecture.
+    weights = [name for name, value in saved.items() if value.ndim > 1]
+    if matched.isdisjoint(weights or saved):
+        kind = "weights" if matched else "tensors"
         raise ConfigError(
-            f'model.start = "{path}": none of its tensors ({_format_tensor_names(saved)}) has '
-            f"the name and shape of one of this model's ({_format_tensor_names(state)})"
+            f'model.start = "{path}": none of its {kind} '
+            f"({_format_tensor_names(weights or saved)}) has the name and shape of one of this "
+            f"model's ({_format_tensor_names(state)}). Give a file of the same architecture"
         )
     with torch.no_grad():
         for name in matched:

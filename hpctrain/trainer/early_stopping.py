@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -18,6 +19,25 @@ from hpctrain.transport.communicator import Communicator
 
 _KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
 """The values of `evaluate.keep_best` for which it is known whether higher or lower is better."""
+_ERROR_WORDS = frozenset(
+    {
+        "loss",
+        "error",
+        "mae",
+        "mape",
+        "mse",
+        "rmse",
+        "nll",
+        "crps",
+        "perplexity",
+        "ppl",
+        "wer",
+        "fid",
+    }
+)
+"""A metric whose name ends with one of these words is better if it is lower."""
+_REVERSING_WORD = re.compile("neg|minus|inv|skill|gain|improv|reduc|delta|^1$")
+"""Such a word may turn an error into a score, as in "neg_mae"."""
 
 
 class EarlyStopping:
@@ -72,6 +92,22 @@ class EarlyStopping:
                 f'evaluate.keep_best = "{self._name}": an evaluation gives {", ".join(names)}; '
                 "choose one of these, or compute it in evaluate.metrics or per_sample_loss"
             )
+
+    def check_direction(self, *, is_new_run: bool) -> None:
+        """Raise ConfigError if the highest value of an error would count as the best. Local.
+
+        A resumed run may keep the metric that it has tracked so far.
+        """
+        is_kept = not is_new_run and self.metric == self._configured_metric
+        words = re.findall("[a-z0-9]+", self._name.lower())
+        is_error = bool(words) and words[-1] in _ERROR_WORDS
+        if is_kept or self._sign < 0 or not is_error or any(map(_REVERSING_WORD.match, words)):
+            return
+        raise ConfigError(
+            f'evaluate.keep_best = "{self._name}" would keep the model with {self.goal}, which is '
+            f'the worst. Write keep_best = "-{self._name}", or rename the metric if a higher value '
+            "is better"
+        )
 
     def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
         """Take an evaluation's results, and return True if its model must be saved. Local.

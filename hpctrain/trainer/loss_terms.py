@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hpctrain.errors import ConfigError
 from hpctrain.models.custom_loss import LossTerms
 from hpctrain.transport.communicator import Communicator
 
@@ -46,6 +47,7 @@ class TrainingTerms:
         self.names: list[str] = []
         self.is_first_step = hasattr(module, "per_sample_loss")
         self.warning = ""
+        self._has_untrained_term = False
         self._max_names = sys.maxsize
         # With `counts`, the accuracy of a sample is its number of correct tokens.
         self._max_accuracy = math.inf if hasattr(module, "counts") else 1.0
@@ -58,9 +60,14 @@ class TrainingTerms:
     def inspect_result(self, returned: Any) -> None:
         """Note if the second value of the loss's pair is no accuracy. This waits for a GPU."""
         correct_B = returned[1] if isinstance(returned, tuple) else None
-        if correct_B is not None and correct_B.requires_grad:
+        if correct_B is None:
+            return
+        is_accuracy = not ((correct_B < 0) | (correct_B > self._max_accuracy)).any()
+        if correct_B.requires_grad:
             self.warning = _SECOND_VALUE.format("has a gradient, as a term of the loss would")
-        elif correct_B is not None and ((correct_B < 0) | (correct_B > self._max_accuracy)).any():
+            # A soft accuracy has a gradient too, and the loss itself is trained anyway.
+            self._has_untrained_term |= not is_accuracy and correct_B is not returned[0]
+        elif not is_accuracy:
             self.warning = _SECOND_VALUE.format("lies outside 0 to 1")
 
     def add(self, terms: LossTerms, scale: float, weight: float) -> None:
@@ -73,11 +80,16 @@ class TrainingTerms:
             self._sums[name][0] += term_B.sum() * scale
             self._sums[name][1] += weight
 
-    def agree_on_names(self, comm: Communicator) -> str:
-        """Append the new names of all ranks to `names`, and return a warning or "". Collective."""
-        names, warnings = zip(
-            *comm.allgather_json([list(self.new_names), self.warning]), strict=True
-        )
+    def agree_on_names(self, comm: Communicator, *, is_new_run: bool = False) -> str:
+        """Append the new names of all ranks to `names`, and return a warning or "". Collective.
+
+        Raises:
+            ConfigError: The loss of a new run returns a second term in the accuracy's place.
+        """
+        own = [list(self.new_names), self.warning, self._has_untrained_term]
+        names, warnings, has_untrained_terms = zip(*comm.allgather_json(own), strict=True)
+        if is_new_run and any(has_untrained_terms):
+            raise ConfigError(_SECOND_VALUE.format("has a gradient, and lies outside 0 to 1"))
         n_before = len(self.names)
         self.names = list(dict.fromkeys(chain(self.names, *names)))[: self._max_names]
         self.new_names = {}

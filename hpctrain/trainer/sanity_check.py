@@ -27,7 +27,7 @@ def run_validation_sanity_check(
 
     Raises:
         ConfigError: Batch normalization would get a single sample, or [evaluate] names a metric
-            that does not exist.
+            that does not exist, or would keep the worst model.
     """
     _check_batchnorm_batch_size(ctx)
     module = ctx.flat.module
@@ -55,6 +55,7 @@ def run_validation_sanity_check(
                 built_in = build_eval_metrics(ctx, loss=0.0, accuracy=float(correct_B.sum()))
                 early_stopping.check_metric_exists([*built_in, *terms])
         custom_metrics.concat_batches()  # the metric function itself may need more samples
+    early_stopping.check_direction(is_new_run=ctx.clock.step == 0)
 
 
 def list_startup_warnings(ctx: TrainingContext) -> list[str]:

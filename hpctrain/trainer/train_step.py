@@ -132,7 +132,7 @@ class StepRunner(ABC):
     def _agree_on_terms(self) -> None:
         """Make room in the all-reduce for the terms that any rank has seen. Collective."""
         ctx = self._ctx
-        if warning := ctx.loss_terms.agree_on_names(ctx.comm):
+        if warning := ctx.loss_terms.agree_on_names(ctx.comm, is_new_run=ctx.clock.step == 0):
             ctx.logger.warn(ctx.clock, warning)
         ctx.control_plane.make_room_for_terms(len(ctx.loss_terms.names))
 

@@ -51,11 +51,11 @@ BEST = {"keep_best": "loss", "every_steps": 2}
 
 
 def error(outputs, targets):
-    return {"error": (outputs - targets).abs().mean()}
+    return {"distance": (outputs - targets).abs().mean()}
 
 
-WORSENING = BEST | {"metrics": error, "keep_best": "error"}
-"""The highest error counts as the best, so the first evaluation stays the best."""
+WORSENING = BEST | {"metrics": error, "keep_best": "distance"}
+"""The highest distance counts as the best, so the first evaluation stays the best."""
 
 
 def data():

@@ -14,6 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config_base import Evaluate
+from hpctrain.errors import ConfigError
 from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -70,7 +71,8 @@ def module(monkeypatch):
         (torch.rand(1 + n % 7, 2), torch.arange(1 + n % 7) % 3) for n in range(30)
     ]
     user_module.endless = lambda outputs, targets: {"endless": float("inf")}
-    user_module.error = lambda *pair: {"error": nn.functional.cross_entropy(*pair).item()}
+    user_module.cost = lambda *pair: {"cost": nn.functional.cross_entropy(*pair).item()}
+    user_module.mae = lambda outputs, targets: {"mae": 1.0}
     monkeypatch.setitem(sys.modules, "users", user_module)
 
 
@@ -185,6 +187,7 @@ def test_changing_the_keep_best_metric_resets_the_best_model(tmp_path):
     [
         ({"metrics": "users:scroes"}, "evaluate.metrics = .* no attribute 'scroes'"),
         ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
+        ({"metrics": "users:mae", "keep_best": "mae"}, 'Write keep_best = "-mae"'),
     ],
 )
 def test_invalid_evaluation_settings_are_refused_before_the_first_step(evaluate, message, tmp_path):
@@ -203,14 +206,14 @@ def test_a_metric_that_returns_no_dictionary_fails_the_run_without_losing_steps(
 
 @pytest.mark.parametrize(
     ("keep_best", "patience", "goal", "step"),
-    [("error", 0, "highest", 5), ("error", 1, "highest", 5), ("-error", 0, "lowest", 20)],
+    [("cost", 0, "highest", 5), ("cost", 1, "highest", 5), ("-cost", 0, "lowest", 20)],
 )
 def test_a_run_says_which_model_it_keeps(keep_best, patience, goal, step, tmp_path, capsys):
-    keys = {"metrics": "users:error", "keep_best": keep_best, "patience": patience}
+    keys = {"metrics": "users:cost", "keep_best": keep_best, "patience": patience}
     train(tmp_path, 1, 20, tables={"record": {"progress": "plain"}}, **keys)
     output = "".join(capsys.readouterr())
-    assert f"keeps the {goal} error in best.safetensors" in output
-    assert f"best.safetensors: step {step}, with the {goal} error" in output
+    assert f"keeps the {goal} cost in best.safetensors" in output
+    assert f"best.safetensors: step {step}, with the {goal} cost" in output
     warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "' in n["text"]]
     assert len(warnings) == (goal == "highest")
 
@@ -236,6 +239,29 @@ def test_only_a_metric_that_opposes_the_loss_causes_a_warning(keep_best, losses,
 
 def test_a_keep_best_metric_with_the_wrong_sign_is_reported_across_a_resume(tmp_path):
     for steps in (6, 9):
-        train(tmp_path, 1, steps, "auto", metrics="users:error", keep_best="error")
-    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "-error"' in n["text"]]
+        train(tmp_path, 1, steps, "auto", metrics="users:cost", keep_best="cost")
+    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "-cost"' in n["text"]]
     assert warnings[-1]["step"] == 9
+
+
+@pytest.mark.parametrize("name", ["mae", "MSE", "val_loss", "force/rmse", "word error"])
+def test_keeping_the_highest_error_is_refused(name):
+    with pytest.raises(ConfigError, match=f'Write keep_best = "-{name}"'):
+        EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
+
+
+@pytest.mark.parametrize(
+    "name", ["", "loss", "rmse", "-mae", "f1", "neg_mae", "1 - wer", "mse_skill", "answer", "%"]
+)
+def test_a_score_may_resemble_an_error(name):
+    EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
+
+
+def test_a_begun_run_keeps_its_metric_but_cannot_change_to_the_highest_error(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(EarlyStopping, "check_direction", lambda *_, **__: None)
+        train(tmp_path / "kept", 1, 5, metrics="users:mae", keep_best="mae")
+    assert train(tmp_path / "kept", 1, 10, "auto", metrics="users:mae", keep_best="mae")[0].complete
+    train(tmp_path / "changed", 1, 5, metrics="users:mae", keep_best="-mae")
+    with pytest.raises(RankError, match="which is the worst"):
+        train(tmp_path / "changed", 1, 10, "auto", metrics="users:mae", keep_best="mae")

@@ -147,6 +147,27 @@ def test_missing_and_unexpected_weights_are_reported(tmp_path):
     assert torch.equal(module.weight, torch.ones(2, 2))
 
 
+def perceptron(width, classes=3):
+    return nn.Sequential(nn.Linear(2, width), nn.BatchNorm1d(width), nn.Linear(width, classes))
+
+
+def test_a_file_of_another_width_is_refused_although_a_bias_and_a_counter_match(tmp_path):
+    torch.save(perceptron(4).state_dict(), tmp_path / "w.pt")
+    with pytest.raises(HpctrainError, match="none of its weights"):
+        load_initial_weights(perceptron(5), tmp_path / "w.pt")
+
+
+@pytest.mark.parametrize(
+    ("classes", "part", "count"),
+    [(7, "", 7), (3, "0.", 2), (3, "bias", 3)],
+    ids=["another head", "first layer", "only biases"],
+)
+def test_a_part_of_the_weights_is_enough_for_a_start(classes, part, count, tmp_path):
+    saved = {name: t for name, t in perceptron(4, classes).state_dict().items() if part in name}
+    torch.save(saved, tmp_path / "w.pt")
+    assert f": {count} of 9 tensors" in load_initial_weights(perceptron(4), tmp_path / "w.pt")
+
+
 @pytest.mark.parametrize("wrapper", ["", "module."])
 def test_initial_weights_load_into_a_model_with_a_submodule_named_module(tmp_path, wrapper):
     """The names in the file may or may not have DDP's additional prefix."""

@@ -129,6 +129,8 @@ LOSSES = {
     "endless": endless_for_even_passes,
     "terms": with_terms,
     "pair": lambda *args: squares(*args).unbind(1),
+    "soft": lambda *args: (squares(*args).sum(1), (-squares(*args).sum(1)).exp()),
+    "twice": lambda *args: (squares(*args).sum(1),) * 2,
     "percent": lambda *args: (squares(*args).sum(1), torch.full((len(args[1]),), 100.0)),
     "accuracy": lambda *args: (squares(*args).sum(1), squares(*args).sum(1) < 1),
     "mean": lambda *args: squares(*args).mean().expand(len(args[1])),
@@ -240,6 +242,7 @@ def test_a_target_that_is_reached_at_once_questions_the_direction(tmp_path):
         ({"loss": "triple"}, "per_sample_loss returned a tuple of 3 values"),
         ({"loss": "nameless"}, r"per_sample_loss returned a dictionary with the keys \['total'\]"),
         ({"loss": "matrix"}, 'per_sample_loss returned an entry "errors" of shape'),
+        ({"loss": "pair"}, "is not trained, but it has a gradient, and lies outside 0 to 1"),
         ({"loss": "detached"}, "the loss has no gradient"),
         ({"model": {"kind": ReturnsTuple, "args": {}}}, "forward returned a tuple of 2 values"),
         ({"evaluate": {"keep_best": "forse"}}, "an evaluation gives loss, energy, force"),
@@ -255,12 +258,23 @@ def test_a_mistake_gets_a_message(tables, message, tmp_path):
 
 @pytest.mark.parametrize(
     ("loss", "warning"),
-    [("pair", "it has a gradient"), ("percent", "it lies outside 0 to 1"), ("accuracy", "")],
+    [
+        ("soft", "it has a gradient"),
+        ("twice", "it has a gradient"),
+        ("percent", "it lies outside 0 to 1"),
+        ("accuracy", ""),
+    ],
 )
 def test_the_first_step_warns_once_of_a_second_value_that_is_no_accuracy(loss, warning, tmp_path):
     train(tmp_path, ranks=2, loss=loss, norm=True, train={"epochs": 0.4})
     warnings = [text for text in notes(tmp_path) if "per_sample_loss" in text]
     assert [warning in text for text in warnings] == [True] * bool(warning)
+
+
+def test_a_second_value_that_leaves_its_range_does_not_end_a_resumed_run(tmp_path, monkeypatch):
+    train(tmp_path, ranks=2, loss="soft", train={"epochs": 1})
+    monkeypatch.setitem(LOSSES, "soft", LOSSES["pair"])
+    assert train(tmp_path, ranks=2, loss="soft").step == 12
 
 
 @pytest.mark.parametrize(
