@@ -110,6 +110,16 @@ class PositionTrackingLoader(ABC):
         self._epochs = SamplerEpochTracker(loader, self.warn_by_name)
 
     @property
+    @abstractmethod
+    def data_loader(self) -> Any:
+        """The script's `DataLoader`."""
+
+    @property
+    def wrapped_batch_size(self) -> int | None:
+        """The batch size of the script's `DataLoader`; None if that is not fixed."""
+        return self._fingerprint.batch_size
+
+    @property
     def global_batch_size(self) -> int | None:
         """The samples of a full batch on all ranks together; None if that is not fixed."""
         size = self._fingerprint.batch_size

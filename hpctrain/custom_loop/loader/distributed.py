@@ -33,6 +33,7 @@ from hpctrain.custom_loop.loader import per_rank_loader
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.custom_loop.loader.sampler_state import draw_batches_in_seeded_chunks
+from hpctrain.custom_loop.loader.split_check import DIFFERENT_SPLITS
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.host.worker_sockets import check_tmpdir_path_length
@@ -119,6 +120,11 @@ class DistributedLoader(PositionTrackingLoader):
         n_wrapped = len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
         n_steps, rest = divmod(n_wrapped, self._batches_per_step)
         return n_steps + 1 if rest else n_steps
+
+    @property
+    def data_loader(self) -> Any:
+        """The `DataLoader` that was given to `share`."""
+        return self._wrapped
 
     def _wrapped_loader_length(self) -> int | None:
         return None if self.length is None else len(self._wrapped.batch_sampler)  # type: ignore[arg-type]
@@ -350,7 +356,4 @@ def _check_same_subset(dataset: Dataset[Any], comm: Communicator) -> None:
         digest.update(np.asarray(dataset.indices).tobytes())
         dataset = dataset.dataset
     if not equal_on_all_ranks(comm, digest.digest()):
-        raise UsageError(
-            "the ranks split the dataset differently, and would train on each other's validation "
-            "samples; call torch.manual_seed with the same number before random_split"
-        )
+        raise UsageError(DIFFERENT_SPLITS)

@@ -94,6 +94,11 @@ class ResumableLoader(PositionTrackingLoader):
         return len(self._loader)
 
     @property
+    def data_loader(self) -> Any:
+        """The script's `DataLoader`, without Accelerate's wrapper."""
+        return self._source
+
+    @property
     def global_batch_size(self) -> int | None:
         """The samples of a full batch on all ranks together; None if that is not fixed."""
         if hasattr(self._loader, "total_batch_size"):  # Accelerate may split the batches

@@ -41,6 +41,10 @@ class DeclaredSchedule:
             rates = zip(old_rates, new_rates, strict=True)
             self._lr_factors = [new / old if old else 1.0 for old, new in rates]
 
+    def prepare_jump(self, step: int) -> None:
+        """Prepare to set just the step count, from which a `LambdaLR` computes its next rate."""
+        self._moved = [{"last_epoch": step}]
+
     def apply_move(self) -> None:
         """Give the restored scheduler and its optimizer the result of `prepare_move`, if any."""
         self._write(self._moved)

@@ -12,6 +12,7 @@ from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.model.rng import LoopRngState
+from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
@@ -72,6 +73,7 @@ class LoopCheckpoints:
         self._components = components
         self.worker_starts = PersistentWorkerStarts()
         self.random_replay = RandomReplay(comm, state.objects, state.gpu)
+        self._data = DataChangeCheck(comm, state.loaders, setup.warnings)
         self._phase = Phase.TRAINING
         self._restored: dict[str, State] = {}
         """The loaded checkpoint, kept during the replay."""
@@ -88,8 +90,11 @@ class LoopCheckpoints:
         self.first_inputs = ""
         """The entry of `LoopRecord` with this name, which `RestartedDataCheck` keeps up to date."""
 
-    def resume(self, kept: KeptBytes) -> None:
-        """Restore the run folder's checkpoint, if it has one. Collective."""
+    def resume(self, kept: KeptBytes, *, is_restart: bool) -> None:
+        """Restore the run folder's checkpoint, if it has one. Collective.
+
+        `is_restart` is True if a submission has started this job to continue its earlier one.
+        """
         manager = self._run_manager
         state = self._state
         checkpoint = manager.resume_checkpoint
@@ -106,6 +111,7 @@ class LoopCheckpoints:
         names = state.model_and_optim_names
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if not checkpoint:
+            self._data.begin_run()
             return
         # Optional components must not count as differences between the script and the checkpoint.
         if MEASUREMENT in stored:
@@ -124,6 +130,7 @@ class LoopCheckpoints:
         self.setup.restore_from_checkpoint(record)
         self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(record)
+        self._data.compare(record, is_restart=is_restart)
         self._position.loops.load_record(record)
         self.worker_starts.load_record(record)
         self.first_inputs = record.get("first_inputs", "")
@@ -188,6 +195,7 @@ class LoopCheckpoints:
         """Restore the checkpoint again, to undo the script's changes since `resume`. Collective."""
         self.setup.restore_requires_grad(self._record)
         self._restore(self._restored, at_batch=True)
+        self._data.refuse_changes()
         self.has_unsaved_update = False
         if self._record.get("at_join") and self._position.step:
             self._joined = self._restored, self._checksum()
@@ -287,6 +295,8 @@ class LoopCheckpoints:
         parts = self._state.collect_state() | {"random": self._rng.state()}
         parts[_RANDOM_MARKS] = self.random_replay.state()
         record |= self.setup.checkpoint_entries()
+        record |= self._data.checkpoint_entries()
+        record |= self._state.rescaler.checkpoint_entries()
         record |= self.worker_starts.checkpoint_entries()
         if self.first_inputs:
             record["first_inputs"] = self.first_inputs

@@ -32,6 +32,10 @@ class LoopRecord(TypedDict, total=False):
     """True if `join` wrote the checkpoint."""
     setup: str
     """JSON: the settings of the optimizers and schedulers in the run's first job."""
+    data: str
+    """JSON: the fingerprint of each tracked loader's data."""
+    lambdas: str
+    """JSON: the numbers that each `LambdaLR` used in the job that saved it."""
     requires_grad: str
     """JSON: the flags that the script has changed since `track`, by parameter."""
     bucket_orders: str

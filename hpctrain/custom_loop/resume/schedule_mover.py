@@ -10,7 +10,8 @@ from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.resume.declared_schedule import DeclaredSchedule
-from hpctrain.custom_loop.resume.epoch_scale import EpochScale
+from hpctrain.custom_loop.resume.epoch_scale import MIN_RESOLUTION, EpochScale
+from hpctrain.custom_loop.resume.lambda_lengths import read_lambda_numbers
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
 
@@ -41,6 +42,11 @@ class ScheduleMover:
             and hasattr(obj, "optimizer")  # a subclass need not call the constructor
             and not isinstance(obj, ReduceLROnPlateau)
         }
+        numbers = {name: read_lambda_numbers(s.scheduler) for name, s in self._schedules.items()}
+        self.numbers = {name: found for name, found in numbers.items() if found}
+        """The whole numbers that the functions of each `LambdaLR` use in this job."""
+        self.saved_numbers: dict[str, dict[str, int]] = {}
+        """The same numbers in the job that wrote the checkpoint."""
         self._is_prepared = False
         self._has_unmoved_schedule = any(map(_may_be_custom_scheduler, objects.values()))
         """True if a schedule may count batches, and its new length is unknown."""
@@ -69,6 +75,11 @@ class ScheduleMover:
         Warns if the new length cannot be determined.
         """
         step = schedule.step
+        if lengths := self._find_lambda_lengths(name, step):
+            new_step = self._scale.convert_step(step, *lengths)
+            schedule.prepare_jump(new_step)
+            self._report(f"{name} was at step {step}, and continues at step {new_step}")
+            return
         is_one_cycle = isinstance(schedule.scheduler, OneCycleLR)
         knows_lengths = all(schedule.lengths)
         saved = torch_compat.schedule_lengths(schedule.scheduler)
@@ -108,6 +119,18 @@ class ScheduleMover:
                 "(with gradient accumulation, count updates instead). Or keep the number of "
                 "batches: `batch_size = global_batch_size // world_size`",
             )
+
+    def _find_lambda_lengths(self, name: str, step: int) -> tuple[int, int] | None:
+        """Return a `LambdaLR`'s old and new length, if that has scaled with the epoch's batches."""
+        saved = self.saved_numbers.get(name, {})
+        pairs = [(saved.get(key, new), new) for key, new in self.numbers.get(name, {}).items()]
+        # The largest number that has changed stands for the whole schedule.
+        old, new = max(((old, new) for old, new in pairs if old != new), default=(0, 0))
+        # A number that changes the other way, such as the world size itself, is no length.
+        if min(old, new) < MIN_RESOLUTION or (new > old) != (self._scale.stretch > 1):
+            return None
+        follows = self._scale.follows_world_size(old, new, self._scale.steps_per_epoch(step))
+        return (old, new) if follows else None
 
 
 def _may_be_custom_scheduler(value: object) -> bool:

@@ -6,6 +6,7 @@ number of ranks, but the checkpoint brings back the old length and the old step 
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Mapping
 from functools import partial
@@ -79,8 +80,14 @@ class ScheduleRescaler:
             record: The loops of the checkpoint.
         """
         if old_ranks != self._comm.size:
+            self._schedules.saved_numbers = json.loads(record.get("lambdas", "{}"))
             changes = self._scale.measure(self._comm, self._loaders, old_ranks, record)
             _report(self._comm, changes)
+
+    def checkpoint_entries(self) -> LoopRecord:
+        """Return the numbers from which another job can tell the length of each `LambdaLR`."""
+        numbers = self._schedules.numbers
+        return {"lambdas": json.dumps(numbers, sort_keys=True)} if numbers else {}
 
     def move_schedules(self) -> None:
         """Move the schedulers to their new steps. Call it after each restore of the optimizers."""

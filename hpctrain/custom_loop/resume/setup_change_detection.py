@@ -38,7 +38,7 @@ class InitialSettingsSnapshot:
 
     def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
         self._state = state
-        self._warnings = warnings
+        self.warnings = warnings
         self._hyperparameters = _collect_hyperparameters(state)
         self._loaded_optimizers = {
             _display_name(state, name)
@@ -60,7 +60,7 @@ class InitialSettingsSnapshot:
         named = self._state.named_parameters()
         known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
         if added := [n for n in named if n.removesuffix(self.pruning_suffix) not in known]:
-            self._warnings.warn(
+            self.warnings.warn(
                 "state",
                 f"the loop has added parameters such as {added[0]}. A resume fails unless the "
                 "script creates them before it calls track",
@@ -91,7 +91,7 @@ class InitialSettingsSnapshot:
                 shown = "; ".join(differences[:_MAX_SHOWN])
                 if len(differences) > _MAX_SHOWN:
                     shown += f"; and {len(differences) - _MAX_SHOWN} more"
-                self._warnings.warn(
+                self.warnings.warn(
                     "changed",
                     f"{name} is set up differently than in the run's first job: {shown}. "
                     "The checkpoint's settings replace the script's. To train with the new ones, "

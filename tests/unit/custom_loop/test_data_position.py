@@ -176,9 +176,9 @@ def test_another_batch_size_continues_at_the_same_sample(tmp_path, shares):
     assert "the batch size was 2 and is 4" in warnings_of(tmp_path)
 
 
-def test_a_changed_data_set_causes_a_warning(tmp_path):
+def test_another_length_with_another_batch_size_causes_a_warning(tmp_path):
     job(tmp_path, epochs, lambda _: DataLoader(DATA, 4), stop_at=1)
-    job(tmp_path, epochs, lambda _: DataLoader(DATA[:11], 4))
+    job(tmp_path, epochs, lambda _: DataLoader(DATA[:11], 1))
     assert "changed: loader has changed" in warnings_of(tmp_path)
     assert "the dataset length was 12 and is 11" in warnings_of(tmp_path)
 
@@ -190,7 +190,12 @@ def test_a_changed_sample_order_causes_a_warning(tmp_path, kind):
             def __iter__(self):
                 return iter(order)
 
-        loader = DataLoader(Hidden(), 4) if kind == "stream" else DataLoader(DATA, 4, sampler=order)
+        class Drawn(Sampler):
+            __len__, __iter__ = ByEpoch.__len__, Hidden.__iter__
+
+        loader = DataLoader(Hidden(), 4)
+        if kind != "stream":
+            loader = DataLoader(DATA, 4, sampler=Drawn())
         return lambda comm: hpctrain.share(loader, comm=comm) if kind == "shared" else loader
 
     job(tmp_path, epochs, ordered(DATA), stop_at=1)

@@ -6,6 +6,8 @@ import itertools
 import math
 from contextlib import suppress
 from fractions import Fraction
+from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -35,6 +37,11 @@ def warm_cosine(optimizer, steps, warmup):
 
 def linear_lambda(optimizer, steps):
     return lr.LambdaLR(optimizer, lambda step: 1 - step / steps)
+
+
+def lambda_of_hidden_length(optimizer, steps):
+    batches = range(steps)
+    return lr.LambdaLR(optimizer, lambda step: 1 - step / len(batches))
 
 
 SCHEDULES = {
@@ -188,7 +195,7 @@ def test_a_loop_over_steps_continues_at_the_same_fraction(old, new, is_nested, t
     assert not changes(tmp_path)
 
 
-@pytest.mark.parametrize("build", [linear_lambda, lambda *_: CustomSchedule()])
+@pytest.mark.parametrize("build", [lambda_of_hidden_length, lambda *_: CustomSchedule()])
 def test_the_step_count_is_not_rescaled_if_the_schedule_cannot_be(build, tmp_path):
     steps_job(tmp_path, 1, build, 6)
     assert steps_job(tmp_path, 2, build) == [7, 8, 9]
@@ -262,13 +269,56 @@ def test_a_manual_learning_rate_change_survives_rescaling(tmp_path):
     assert doubled == pytest.approx(plain_rates(lr.CosineAnnealingLR, 96)[-len(doubled) :])
 
 
+def warm_linear(step, *, warmup, total):
+    return min(step / warmup, (total - step) / (total - warmup))
+
+
+def lambda_of_settings(optimizer, steps):
+    settings = SimpleNamespace(steps_per_epoch=steps // EPOCHS)
+    return lr.LambdaLR(optimizer, lambda step: 0.5 ** (step / settings.steps_per_epoch))
+
+
+@pytest.mark.parametrize(
+    "build",
+    [
+        linear_lambda,
+        lambda_of_settings,
+        lambda optimizer, n: lr.LambdaLR(optimizer, partial(warm_linear, warmup=5, total=n)),
+    ],
+)
+def test_a_lambda_lr_follows_the_length_that_its_function_uses(build, tmp_path):
+    for ranks, batches in [(3, 10), (1, 7)]:
+        job(tmp_path, ranks, build, batches)
+    first, *rates = job(tmp_path, 2, build)
+    expected = plain_rates(build, 48)[-len(rates) - 1 :]
+    assert rates == pytest.approx(expected[1:])
+    assert first == pytest.approx(expected[0], rel=0.2)  # it is still the checkpoint's rate
+    assert not changes(tmp_path)
+
+
+def test_a_lambda_lr_of_fixed_length_that_uses_the_world_size_is_not_rescaled(tmp_path):
+    def build(optimizer, steps):
+        ranks = 4 * EPOCHS * SAMPLES // steps
+        return lr.LambdaLR(optimizer, lambda step: min(ranks, 1) / (step + 1))
+
+    rates = job(tmp_path, 3, build, 15) + job(tmp_path, 2, build)
+    assert rates == plain_rates(lambda optimizer, _: build(optimizer, 1), len(rates))
+
+
+def test_a_loop_over_steps_moves_together_with_its_lambda_lr(tmp_path):
+    steps_job(tmp_path, 2, linear_lambda, 6)
+    steps = steps_job(tmp_path, 1, linear_lambda)
+    assert (steps[0], steps[-1]) == (pytest.approx(14, abs=2), 19)
+    assert not changes(tmp_path)
+
+
 def test_lambda_lr_gets_a_warning_whose_suggested_fix_works(tmp_path):
     def as_advised(scheduler, epoch, loader):
         scheduler.last_epoch = epoch * len(loader) + loader.batch - 1
         scheduler.step()
 
-    job(tmp_path, 2, linear_lambda, 15)
-    rates = job(tmp_path, 1, linear_lambda, None, as_advised)[1:]
+    job(tmp_path, 2, lambda_of_hidden_length, 15)
+    rates = job(tmp_path, 1, lambda_of_hidden_length, None, as_advised)[1:]
     assert rates == plain_rates(linear_lambda, 96)[-len(rates) :]
     (warning,) = changes(tmp_path)
     assert "scheduler.last_epoch = epoch * len(loader) + loader.batch - 1" in warning

@@ -1,0 +1,155 @@
+"""Reduces a loader's data to a few numbers, which tell other rows or another order from rounding.
+
+A hash would not do: a script that normalizes its data gets other last bits on another CPU, and a
+table that is written anew may have fewer digits. So each column is kept as some random projections,
+whose change estimates how far its values have moved.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterator, Sized
+from pathlib import PurePath
+from typing import Any, TypedDict
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.utils.data import IterableDataset
+
+from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.loader import held_columns
+from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
+
+_PROJECTIONS = 8
+_TOLERANCE_OF_SPREAD = 0.02
+"""Covers the rounding of bfloat16, and is exceeded if two of the sampled rows change places."""
+_TOLERANCE_OF_SIZE = 1e-5
+"""Covers the rounding of float32 values that hardly differ from each other."""
+_LARGEST_VALUE = 1e100
+_MAX_FIELDS = 16
+_MAX_DEPTH = 3
+_FILE_NAME = re.compile(r"\.\w{2,8}$")
+_NUMBERS = (int, float, np.integer, np.floating, np.bool_)
+
+
+class ColumnSketch(TypedDict):
+    """The sketch of one column. The field names are keys in checkpoints."""
+
+    length: int
+    projections: list[float]
+    tolerance: float
+
+
+class DataSketch(TypedDict):
+    """The sketch of a loader's data. The field names are keys in checkpoints."""
+
+    length: int
+    columns: dict[str, ColumnSketch]
+    has_unsorted_files: bool
+    """True if the order may be that of a folder's listing, which differs between file systems."""
+
+
+@never_raises
+def sketch_data(loader: Any) -> DataSketch | None:
+    """Return the sketch of a `DataLoader`'s data, or None for a stream. Local."""
+    if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
+        return None
+    columns = {}
+    has_unsorted_files = False
+    for name, length, rows in held_columns.sample_columns(loader):
+        if isinstance(rows, np.ndarray):
+            columns[name] = _sketch_matrix(rows, length)
+            continue
+        fields = defaultdict(list)
+        for row in rows:
+            for path, value in _split_fields(row, name, depth=0):
+                fields[path].append(value)
+        for path, values in fields.items():
+            if isinstance(values[0], str) and values.count(values[0]) == len(values):
+                continue  # such as the name of the folder, which staging changes
+            has_unsorted_files |= _are_unsorted_files(values)
+            columns[path] = _sketch_matrix(_to_matrix(values), length)
+    return {
+        "length": len(loader.dataset),
+        "columns": columns,
+        "has_unsorted_files": has_unsorted_files,
+    }
+
+
+def describe_difference(before: DataSketch, now: DataSketch) -> str:
+    """Return how the data certainly differs, or "". A column that only one has is no change."""
+    shared = [name for name in before["columns"] if name in now["columns"]]
+    # A dataset's own length counts only as a last resort, since it may be a number of steps.
+    if not shared and before["length"] != now["length"]:
+        return f"the dataset had {before['length']:,} samples and now has {now['length']:,}"
+    for name in shared:
+        old, new = before["columns"][name], now["columns"][name]
+        if old["length"] != new["length"]:
+            return f"{name} had {old['length']:,} rows and now has {new['length']:,}"
+        distance = math.dist(old["projections"], new["projections"]) / math.sqrt(_PROJECTIONS)
+        if distance > max(old["tolerance"], new["tolerance"]):
+            return f"{name} has other values or another order"
+    return ""
+
+
+def _sketch_matrix(values_BD: NDArray[Any], length: int) -> ColumnSketch:
+    values_BD = np.nan_to_num(values_BD.astype(np.float64), posinf=0, neginf=0)
+    values_BD = values_BD.clip(-_LARGEST_VALUE, _LARGEST_VALUE)  # so that no sum overflows
+    values_N = values_BD.ravel()
+    bits_N = per_sample_seeds(RngPurpose.ORDER, 0, 0, np.arange(values_N.size))
+    signs = (np.where(bits_N & 1 << bit, 1.0, -1.0) for bit in range(_PROJECTIONS))
+    # The spread leaves out the mean, so that large and similar values still show their order.
+    spread = math.sqrt(np.square(values_BD - values_BD.mean(axis=0)).sum())
+    size = math.sqrt(np.square(values_BD).sum())
+    return {
+        "length": length,
+        "projections": [float((values_N * signs_N).sum()) for signs_N in signs],
+        "tolerance": _TOLERANCE_OF_SPREAD * spread + _TOLERANCE_OF_SIZE * size,
+    }
+
+
+def _split_fields(row: Any, name: str, depth: int) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each field of a row: a text, or a list of some of its numbers."""
+    if isinstance(row, (str, PurePath)):
+        yield name, os.fspath(row)
+    elif isinstance(row, _NUMBERS):
+        yield name, [row]
+    elif depth > _MAX_DEPTH:
+        return
+    elif type(row) in (np.ndarray, np.memmap, torch.Tensor):
+        for values in held_columns.take_rows(row[None], np.array([0])):
+            yield from _split_fields(list(values), name, depth + 1)
+    elif type(row) is dict:
+        for key in sorted(key for key in row if isinstance(key, str))[:_MAX_FIELDS]:
+            yield from _split_fields(row[key], f"{name}[:][{key!r}]", depth + 1)
+    elif type(row) in (list, tuple):
+        values = [row[position] for position in held_columns.positions_in_row(len(row))]
+        if all(isinstance(value, _NUMBERS) for value in values):
+            yield name, values
+            return
+        for position, value in enumerate(values[:_MAX_FIELDS]):
+            yield from _split_fields(value, f"{name}[:][{position}]", depth + 1)
+
+
+def _to_matrix(values: list[Any]) -> NDArray[np.float64]:
+    """Return a field's values as rows of numbers, padded with zeros."""
+    rows = [[_hash_text(value)] if isinstance(value, str) else value for value in values]
+    values_BD = np.zeros((len(rows), max(map(len, rows))))
+    for index, row in enumerate(rows):
+        values_BD[index, : len(row)] = row
+    return values_BD
+
+
+def _hash_text(text: str) -> int:
+    """Hash a text. Of a path only the last name counts, which stays when the files are copied."""
+    return zlib.crc32(os.path.basename(text).encode(errors="replace"))
+
+
+def _are_unsorted_files(values: list[Any]) -> bool:
+    are_files = all(isinstance(value, str) and _FILE_NAME.search(value) for value in values)
+    return are_files and values != sorted(values)

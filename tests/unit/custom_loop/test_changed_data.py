@@ -1,0 +1,309 @@
+"""A script's resume is refused on other rows, and goes on whenever they may be the same."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import (
+    ConcatDataset,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    Subset,
+    SubsetRandomSampler,
+    TensorDataset,
+    random_split,
+)
+
+import hpctrain
+from hpctrain.custom_loop.loader.data_sketch import describe_difference, sketch_data
+from hpctrain.custom_loop.resume.loop_checkpoints import LoopCheckpoints
+from hpctrain.errors import DataError, UsageError
+from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.transport.threads import RankError, run_threads
+
+X = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
+Y = torch.arange(24) % 5
+SORTED = X[:, 0].argsort()
+FILES = [f"{index:02}.png" for index in range(24)]
+
+
+class Held(Dataset):
+    """Serves `rows`, and fails the test if anything reads it."""
+
+    def __init__(self, rows, length=24, **others):
+        self.rows, self.length = rows, length
+        vars(self).update(others)
+
+    def __len__(self):
+        return self.length
+
+    def __getitem__(self, index):
+        return self.load(index)
+
+    def load(self, index):
+        pytest.fail(f"the dataset was asked for {self.rows[index]}")
+
+
+def images(root, names=FILES, classes=("cat", "dog")):
+    return Held([(Path(root, name), int(name[:2]) % 2) for name in names], classes=list(classes))
+
+
+def table(order):
+    pandas = pytest.importorskip("pandas")
+    return Held(pandas.DataFrame({"x": X[order, 0].numpy(), "text": np.array(FILES)[order]}))
+
+
+def difference(before, now):
+    loaders = [data if isinstance(data, DataLoader) else DataLoader(data) for data in (before, now)]
+    return describe_difference(*map(sketch_data, loaders))
+
+
+OTHER = {
+    "sorted": lambda: (TensorDataset(X, Y), TensorDataset(X[SORTED], Y[SORTED])),
+    "fewer rows": lambda: (TensorDataset(X), TensorDataset(X[1:])),
+    "one label": lambda: (TensorDataset(X, Y), TensorDataset(X, Y.where(Y.cumsum(0) != 1, 4))),
+    "fewer columns": lambda: (TensorDataset(X), TensorDataset(X[:, :2])),
+    "swapped columns": lambda: (TensorDataset(X), TensorDataset(X.flip(1))),
+    "large and similar values": lambda: (Held(290 + X.numpy()), Held(290 + X[SORTED].numpy())),
+    "split": lambda: (Subset(Held(None), range(12)), Subset(Held(None), range(12, 24))),
+    "rows of a split": lambda: (Subset(X, [1, 5, 7]), Subset(X[SORTED], [1, 5, 7])),
+    "wrapped split": lambda: [Held(Subset(X, rows), 3) for rows in ([1, 5, 7], [1, 5, 8])],
+    "sampler's split": lambda: [DataLoader(X, sampler=SubsetRandomSampler(r)) for r in ([1], [2])],
+    "parts": lambda: (ConcatDataset([X, X[SORTED]]), ConcatDataset([X[SORTED], X])),
+    "files": lambda: (images("/a"), images("/a", [*FILES[:-1], "99.png"])),
+    "classes": lambda: (images("/a"), images("/a", classes=("cat", "fox"))),
+    "tokens": lambda: (Held(np.arange(999)), Held(np.arange(999)[::-1])),
+    "records": lambda: [[{"ids": [i] * i} for i in rows] for rows in (Y.tolist(), range(24))],
+    "named columns": lambda: (Held({"x": X}), Held({"x": X[SORTED]})),
+    "table": lambda: (table(range(24)), table(SORTED.tolist())),
+    "shifted labels": lambda: (TensorDataset(Y), TensorDataset(Y + 1)),
+    "length alone": lambda: (Held(None), Held(None, 23)),
+}
+SAME = {
+    "rounded": lambda: (TensorDataset(X), TensorDataset(X.bfloat16())),
+    "written with fewer digits": lambda: (Held(X.numpy()), Held(X.double().numpy().round(2))),
+    "another folder": lambda: [[(root, name) for name in FILES] for root in ("/a", "/job-7")],
+    "copied files": lambda: (images("/home/data"), images("/scratch/job-7")),
+    "missing values": lambda: [Held(X.log().numpy()) for _ in range(2)],
+    "an unused attribute": lambda: (Held(X, times=X), Held(X, times=X[SORTED])),
+    "rows outside the split": lambda: (Subset(X[:12], range(8)), Subset(X, range(8))),
+    "a length in steps": lambda: (Held(np.arange(999), 50), Held(np.arange(999), 100)),
+    "another container": lambda: (TensorDataset(X), Held(X.numpy())),
+    "table": lambda: (table(range(24)), table(range(24))),
+}
+
+
+@pytest.mark.parametrize("case", OTHER)
+def test_other_data_is_noticed(case):
+    assert difference(*OTHER[case]())
+
+
+@pytest.mark.parametrize("case", SAME)
+def test_the_same_rows_are_no_change(case):
+    assert not difference(*SAME[case]())
+
+
+def test_a_sketch_stays_comparable_with_a_stored_one():
+    (column,) = sketch_data(DataLoader([3, 1, 4, 0]))["columns"].values()
+    assert column["projections"] == [-6, -6, -2, 8, -2, -2, -2, 0]
+
+
+def job(out, build, *, ranks=1, stop=False, before_epoch=None, shares=False, seed=0, **options):
+    """Train on `build(comm)` for three epochs, or stop in the second; return the steps made."""
+
+    def script(comm):
+        torch.manual_seed(seed)
+        model, loader, steps = nn.Linear(1, 1), build(comm), 0
+        if not isinstance(loader, DataLoader):
+            loader = DataLoader(loader, 4)
+        if shares:
+            loader = hpctrain.share(loader, comm=comm)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with hpctrain.track(model, optimizer, loader=loader, out=out, comm=comm, **options) as run:
+            for epoch in run.epochs(3):
+                if before_epoch:
+                    before_epoch(loader.dataset, epoch)
+                for _ in loader:
+                    steps += 1
+                    if stop and epoch == 1:
+                        run._context.resume_manager._run_manager.stop._stop_file_seen = True
+        return steps
+
+    random.seed(0)
+    np.random.seed(0)  # noqa: NPY002
+    try:
+        return run_threads(ranks, script)[0]
+    except RankError as error:
+        if not (stop and isinstance(error.__cause__, SystemExit)):
+            raise error.__cause__ from None
+
+
+@pytest.fixture
+def restarts(monkeypatch):
+    """Make every job count as a restart of its submission."""
+    resume = LoopCheckpoints.resume
+
+    def resume_as_restart(self, kept, **_):
+        resume(self, kept, is_restart=True)
+
+    monkeypatch.setattr(LoopCheckpoints, "resume", resume_as_restart)
+
+
+def categories(out):
+    return [category for category, _ in read_resume_warnings(out)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("ranks", "shares"), [(1, False), (2, False), (2, True)])
+def test_other_rows_are_refused_until_they_are_restored_or_accepted(tmp_path, ranks, shares):
+    given = {"ranks": ranks, "shares": shares}
+    job(tmp_path, lambda _: X, stop=True, **given)
+    for ignored in (False, ["changed", "data"]):
+        with pytest.raises(DataError, match=r'other values.*ignore_warnings=\["dataset"\]'):
+            job(tmp_path, lambda _: X[SORTED], ignore_warnings=ignored, **given)
+    job(tmp_path, lambda _: X, stop=True, **given)
+    job(tmp_path, lambda _: X[SORTED], stop=True, ignore_warnings=["dataset"], **given)
+    assert job(tmp_path, lambda _: X[SORTED], **given) == 9
+    with pytest.raises(DataError):  # the code after the loop would evaluate on another split
+        job(tmp_path, lambda _: X, **given)
+
+
+@pytest.mark.slow
+def test_other_rows_are_refused_on_another_world_size_too(tmp_path):
+    job(tmp_path, lambda _: X, ranks=2, stop=True)
+    with pytest.raises(DataError):
+        job(tmp_path, lambda _: X[SORTED])
+
+
+class Augmented(TensorDataset):
+    def __getitem__(self, index):
+        return self.tensors[0][index] + random.SystemRandom().random()
+
+
+def own_part(comm):
+    return X[comm.rank :: comm.size][:8]
+
+
+def whole_batches(size):
+    return {"build": lambda _: DataLoader(X[: 24 // size * size], size)}
+
+
+def grow(rows, epoch):
+    rows[:] = range(8 + 4 * epoch)
+
+
+def set_split(subset, epoch):
+    subset.indices = range(8)
+
+
+CORRECT = {
+    "random augmentation": [{"build": lambda _: Augmented(X)}] * 2,
+    "parts on fewer ranks": [{"build": own_part, "ranks": 3}, {"build": own_part, "ranks": 2}],
+    "parts on one rank": [{"build": own_part, "ranks": 2}, {"build": own_part}],
+    "parts that change places": [
+        {"build": lambda comm: X.chunk(2)[comm.rank], "ranks": 2},
+        {"build": lambda comm: X.chunk(2)[1 - comm.rank], "ranks": 2},
+    ],
+    "cut to whole batches": [whole_batches(4), whole_batches(5)],
+    "grown by the script": [
+        {"build": lambda _: list(range(8)), "before_epoch": grow},
+        {"build": lambda _: list(range(12)), "before_epoch": grow},
+    ],
+    "put in place after track": [
+        {"build": lambda _: Subset(X, range(8)), "before_epoch": set_split},
+        {"build": lambda _: Subset(X, range(8, 16)), "before_epoch": set_split},
+    ],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", CORRECT)
+def test_a_correct_script_resumes(tmp_path, case):
+    first, second = CORRECT[case]
+    job(tmp_path, stop=True, **first)
+    assert job(tmp_path, **second)
+    assert "dataset" not in categories(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("restarts")
+def test_a_restart_is_refused_only_if_the_script_builds_the_same_data_in_every_job(tmp_path):
+    def drawn(comm):
+        return torch.randn(24)
+
+    job(tmp_path / "unseeded", drawn, stop=True, seed=1)
+    assert job(tmp_path / "unseeded", drawn, seed=2)
+    assert "dataset" in categories(tmp_path / "unseeded")
+
+    job(tmp_path / "listed", lambda _: FILES[::-1], stop=True)
+    assert job(tmp_path / "listed", lambda _: FILES[12:] + FILES[:12])
+
+    job(tmp_path / "seeded", lambda _: X, stop=True)
+    with pytest.raises(DataError):
+        job(tmp_path / "seeded", lambda _: X[SORTED])
+
+    for seed in (1, 2):  # these two jobs show that the data does not depend on the seed
+        job(tmp_path / "read", lambda _: X, stop=True, seed=seed)
+    with pytest.raises(DataError):
+        job(tmp_path / "read", lambda _: X[SORTED], seed=3)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("restarts")
+def test_a_restart_keeps_the_training_samples_of_an_unseeded_split(tmp_path):
+    jobs = []
+
+    def build(comm):
+        data = TensorDataset(torch.arange(24))
+        rest, test = random_split(data, [20, 4])
+        jobs.append([*random_split(rest, [16, 4]), test, Subset(data, range(12))])
+        return jobs[-1][0]
+
+    trained = []
+    for seed in range(3):
+        jobs.clear()
+        job(tmp_path, build, stop=seed < 2, seed=seed)
+        train, validation, test, first_half = ({int(i) for (i,) in part} for part in jobs[0])
+        assert validation | test == set(range(24)) - train
+        assert first_half == set(range(12))
+        trained.append(train)
+    assert trained == [trained[0]] * 3
+
+
+def split(seed):
+    return random_split(X, [16, 8], torch.Generator().manual_seed(seed))[0]
+
+
+def divided(data, comm):
+    return DataLoader(data, 4, sampler=DistributedSampler(data, comm.size, comm.rank))
+
+
+@pytest.mark.slow
+def test_ranks_that_split_differently_are_refused_in_the_first_job(tmp_path):
+    def build(comm):
+        return divided(split(comm.rank), comm)
+
+    with pytest.raises(UsageError, match="the ranks split the dataset differently"):
+        job(tmp_path / "refused", build, ranks=2)
+    assert job(tmp_path / "accepted", build, ranks=2, ignore_warnings=["dataset"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "build",
+    [
+        lambda comm: divided(split(0), comm),
+        lambda comm: Subset(X, range(comm.rank, 24, comm.size)),
+        lambda comm: divided(Subset(X, np.roll(range(16), comm.rank)), comm),
+    ],
+    ids=["one seed", "a part for each rank", "the same samples in another order"],
+)
+def test_ranks_that_agree_on_the_split_train_and_resume(tmp_path, build):
+    job(tmp_path, build, ranks=2, stop=True)
+    assert job(tmp_path, build, ranks=2)
