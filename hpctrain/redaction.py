@@ -68,7 +68,7 @@ _ISSUED_SECRET = re.compile(
 )
 """Matches the formats in which services issue their tokens and keys."""
 
-# These patterns find names and values in a text.
+# These patterns find names and values in a text. The limits keep their time linear.
 _NAME_HINT = re.compile("pass|pw|secret|cred|auth|cookie|token|pat|bearer|key|sig", re.IGNORECASE)
 _NAME = re.compile(
     r"""(?<![\w.-])(?P<name>[\w.-]{1,200})(?P<joint>(?:\\?["'])?[ \t]*[=:][ \t]*|[ \t]+)"""
@@ -77,10 +77,10 @@ _END_OF_VALUE = r"[,;&]\s*[\w.-]+="
 _VALUE_IN_TEXT = re.compile(
     rf"""'"'"'(?P<shell>[^'\n]*) | \\"(?P<json>[^\\\n]*)
     | "(?P<double>(?:\\.|[^"\\\n])*) | '(?P<single>[^'\n]*)
-    | (?P<bare>(?:(?!{_END_OF_VALUE})[^\s"'`])*[^\s"'`,;&:.)}}\]])""",
+    | (?P<bare>(?:(?!{_END_OF_VALUE})[^\s"'`]){{0,4096}}[^\s"'`,;&:.)}}\]])""",
     re.VERBOSE,
 )
-_ASSIGNMENT = re.compile(rf"([\w.+-]+)=((?:(?!{_END_OF_VALUE}).)*)", re.DOTALL)
+_ASSIGNMENT = re.compile(rf"([\w.+-]+)=((?:(?!{_END_OF_VALUE}).){{0,4096}})", re.DOTALL)
 _CHANGED_SETTING = re.compile(
     r"""(?<![\w.])(?P<name>[\w.]+)\ (?:unset|"(?P<old>(?:\\.|[^"\\\n])*)")
     \ ->\ (?:unset|"(?P<new>(?:\\.|[^"\\\n])*)")""",
@@ -89,7 +89,7 @@ _CHANGED_SETTING = re.compile(
 _CODE = re.compile(r"[\[{(].*|[A-Za-z_.]+[(\[].*|(args|cfg|config|self)\.\w+")
 _LOGIN = re.compile(
     r"""(?<=://)(?P<user>[^\s/:@"']*)
-    (?::(?!\d*/)(?P<password>[^\s/"]*|[^\s@"',]*))?@(?!sha256:)""",
+    (?::(?!\d*/)(?P<password>[^\s/"]*|[^\s@"',]{0,256}))?@(?!sha256:)""",
     re.VERBOSE,
 )
 _URL_QUERY = re.compile(r"""://[^\s?"'<>]{0,2000}\?(?P<query>[^\s"'<>#]+)""")
@@ -102,10 +102,9 @@ _SIGNING_FIELD = re.compile(
 """Matches the fields of a signed URL that change when it is signed again."""
 
 _MIN_REMEMBERED_LENGTH = 6
+"""A shorter secret would be confused with ordinary words and numbers."""
 _remembered: set[str] = set()
 """The secrets that this process was given."""
-_values_with_secrets: set[str] = set()
-"""The settings and arguments, such as URLs, that contain them."""
 
 
 def is_secret(name: str, value: object) -> bool:
@@ -144,7 +143,7 @@ def is_secret(name: str, value: object) -> bool:
 def _split_name(name: str) -> tuple[str, str, str]:
     """Return the last word of a name's table, and its own last two words; "" for a missing one."""
     table, _, own = name.rpartition(".")
-    words = []
+    words: list[str] = []
     for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+", own):
         joined = _JOINED_WORDS.fullmatch(word.lower())
         words += joined.groups() if joined else [word.lower()]
@@ -284,25 +283,38 @@ def remember_secrets(value: Any, redacted: Any) -> None:
             secret = part.strip("\"'")
             if len(secret) >= _MIN_REMEMBERED_LENGTH and not _NUMBER.fullmatch(secret):
                 _remembered.add(secret)
-                _values_with_secrets.add(re.sub(r"^[\w.+-]+=", "", value))
 
 
 @functools.cache
-def _remember_secrets_of_process() -> None:
-    remember_secrets(sys.argv, redact_arguments(sys.argv))
-    variables = dict(os.environ)
-    remember_secrets(variables, redact_settings(variables))
+def find_given_secrets() -> dict[str, str]:
+    """Return the values with a secret among this process's arguments and environment variables.
 
-
-def is_given_secret(value: str) -> bool:
-    """Return True if a text is a secret of this process, or one of its settings that holds one."""
-    _remember_secrets_of_process()
-    return value in _remembered or value in _values_with_secrets or is_secret("", value)
+    Each has a name, such as "--token" or "HF_TOKEN", that stays the same if the secret is renewed.
+    The secrets are also remembered.
+    """
+    variables = os.environ.items()
+    given = [(name, value, redact_settings(value, name)) for name, value in variables]
+    arguments = redact_arguments(sys.argv)
+    given += zip(("", *arguments), sys.argv, arguments, strict=False)
+    secrets: dict[str, str] = {}
+    for name, value, redacted in given:
+        if value == redacted:
+            continue
+        remember_secrets(value, redacted)
+        if assignment := re.match(r"([\w.+-]+)=", redacted):
+            name, value = assignment[1], value[assignment.end() :]
+        elif redacted != MASK:
+            name = redacted  # the rest of a URL tells it from others
+        while name in secrets:  # an option may be repeated
+            name += "+"
+        if len(value) >= _MIN_REMEMBERED_LENGTH:
+            secrets[name] = value
+    return secrets
 
 
 def redact_given_secrets(text: str) -> str:
     """Mask the secrets of this process's arguments and environment, and the remembered ones."""
-    _remember_secrets_of_process()
+    find_given_secrets()
     for secret in sorted(_remembered, key=len, reverse=True):
         if secret in text:
             text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)

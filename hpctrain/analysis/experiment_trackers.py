@@ -23,6 +23,7 @@ from typing import Any, Literal
 from hpctrain.config.loader import load_config
 from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.errors import BackendError, ConfigError, DataError, HpctrainError, UsageError
+from hpctrain.redaction import redact_text
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS, check_file_format_version
 from hpctrain.runs.metrics.jsonl import Line, parse_json_line, read_jsonl
@@ -159,7 +160,10 @@ class WandbTracker(ExperimentTracker):
             raise BackendError("--to wandb needs its client: pip install wandb") from None
         self._wandb: Any = wandb
         self.server = url or os.environ.get("WANDB_BASE_URL", "")
-        self._settings = wandb.Settings(silent=True, **({"base_url": url} if url else {}))
+        # W&B would upload this command line and the git remote, either of which may hold a login.
+        self._settings = wandb.Settings(
+            silent=True, x_disable_meta=True, disable_git=True, **({"base_url": url} if url else {})
+        )
         self.replaces_history = wandb.setup(settings=self._settings).settings.mode != "online"
         self._project = project
         self._run: Any = None
@@ -222,9 +226,10 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
         check_file_format_version(path, path.name)
     sent = _read_upload_state(file) if file.exists() else {}
     is_copy = _is_copied_run_folder(run, to, sent.get(to, {}))
-    # Only a hash is kept, since an address may hold a password.
-    server = hashlib.sha256(os.fsencode(tracker.server.rstrip("/"))).hexdigest()[:12]
-    is_other_server = sent.get(to, {}).get("server", server) != server
+    # Without its password, which could be guessed from the hash, and which may be renewed.
+    server = _hash_address(redact_text(tracker.server))
+    known_server = sent.get(to, {}).get("server", server)
+    is_other_server = known_server not in (server, _hash_address(tracker.server))
     progress: dict[str, Any] = {} if is_copy or is_other_server else sent.get(to, {})
 
     def save_progress(**changes: object) -> None:
@@ -265,6 +270,10 @@ def upload_run_metrics(run: Path, to: TrackerName, tracker: ExperimentTracker) -
     if points:
         save_progress(step=points[-1].step)
     return len(points), run_id
+
+
+def _hash_address(address: str) -> str:
+    return hashlib.sha256(os.fsencode(address.rstrip("/"))).hexdigest()[:12]
 
 
 def _drop_open_steps(run: Path, points: list[StepMetrics]) -> list[StepMetrics]:

@@ -14,7 +14,7 @@ import typer
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.errors import BackendError, UsageError
-from hpctrain.redaction import redact_output
+from hpctrain.redaction import redact_output, redact_settings
 
 if TYPE_CHECKING:
     from hpctrain.launch.site_profile import Site
@@ -90,6 +90,12 @@ def build(
         raise UsageError("--cuda or --rocm, not both: an image holds one build of torch.")
     if bad := [argument for argument in build_arg or [] if "=" not in argument]:
         raise UsageError(f"--build-arg {bad[0]}: write NAME=VALUE (NAME=none for no value).")
+    if secret := [text for text in build_arg or [] if redact_settings(text) != text]:
+        raise UsageError(
+            f"--build-arg {secret[0]}: whoever can use an image can read its build arguments, so "
+            "none may hold a secret. Download the packages with `pip download -d FOLDER`, and give "
+            "--bind FOLDER:/mnt --build-arg wheels=/mnt."
+        )
     if not os.access(out.absolute().parent, os.W_OK):
         raise UsageError(f"{out}: its folder is missing or read-only. Give another path.")
     files = definitions.find_container_build_context(source)

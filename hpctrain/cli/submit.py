@@ -42,6 +42,7 @@ def submit(
     """
     from hpctrain.errors import UsageError
     from hpctrain.launch import submit as launch
+    from hpctrain.launch.job_experiment import record_submitted_launch
     from hpctrain.launch.job_request import build_job_from_request
     from hpctrain.launch.job_script.restart_logic import cut_user_part
     from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -76,6 +77,7 @@ def submit(
             print_to_stderr(message)
         return
     job = launch.store_job(job, profile)
+    record_submitted_launch(request, job)
     duplicate = launch.duplicate_job_warning(job, profile)
     _print_warnings(job.warnings)
     print_escaped(f"requested   {resources}")

@@ -31,9 +31,12 @@ _KEYS_FROM_DATA = ("classes", "words")
 
 def redact_config(tree: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy of a configuration's sections with the secrets masked. Pure."""
-    redacted: dict[str, Any] = redact_settings(tree)
-    if isinstance(data := tree.get("data"), dict):
-        redacted["data"] |= {key: data[key] for key in _KEYS_FROM_DATA if key in data}
+    data = tree.get("data")
+    if not isinstance(data, dict):
+        return dict(redact_settings(tree))
+    settings = {key: value for key, value in data.items() if key not in _KEYS_FROM_DATA}
+    redacted: dict[str, Any] = redact_settings({**tree, "data": settings})
+    redacted["data"] = data | redacted["data"]
     return redacted
 
 
@@ -129,7 +132,7 @@ def refuse_withheld_secrets(run: Table, source: str) -> None:
         name = _format_key(key)
         raise ConfigError(
             f"{source}: {name} holds {MASK}, because hpctrain leaves secrets out of what it prints "
-            f"and shares. Give your own value, in a file or with --set {name}=VALUE"
+            f"and shares. Give your own value, in a file or with --set {name}=..."
         )
 
 
@@ -138,7 +141,7 @@ def _find_masks(value: Any, key: tuple[Any, ...] = ()) -> Iterator[tuple[Any, ..
     if isinstance(value, dict):
         for name, item in value.items():
             yield from _find_masks(item, (*key, name))
-    elif isinstance(value, list):
+    elif isinstance(value, list | tuple):
         for index, item in enumerate(value):
             yield from _find_masks(item, (*key, index))
     elif isinstance(value, str) and MASK in value:

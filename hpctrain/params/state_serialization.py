@@ -21,6 +21,7 @@ from torch import Tensor
 from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.params.dtensor import is_dtensor, local_shard
+from hpctrain.redaction import find_given_secrets
 
 _JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
@@ -50,7 +51,8 @@ def serialize(
         label: Names the value in error messages.
         keep_dtensors: Return DTensors as they are; otherwise each is replaced by its local shard.
         objects: Also accept the objects that `get_object_state` supports. Functions, optimizers and
-            process groups are then skipped, and keep their current value on restore.
+            process groups are then skipped, and keep their current value on restore. A secret from
+            the arguments or the environment is stored by its name, and taken from there again.
         skipped: If given, collects the errors for unsupported values, which are skipped likewise.
 
     Raises:
@@ -79,6 +81,10 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
     def decode(packed: dict[str, Any]) -> Any:
         """Convert {type: content}, whose content has been converted already."""
         ((kind, content),) = packed.items()
+        if kind == "secret":
+            if content in find_given_secrets() or current is None:
+                return find_given_secrets().get(content)
+            kind = "skipped"  # the script gets it in another way now
         if kind in ("object", "skipped"):
             deferred.append(_SavedObjectPlaceholder(kind, content))
             return deferred[-1]
@@ -191,11 +197,17 @@ class _JsonStateEncoder:
     _enclosing: set[int] = field(default_factory=set)
     """The ids of the objects that are being encoded, so that a reference cycle is skipped."""
 
+    def __post_init__(self) -> None:
+        secrets = find_given_secrets() if self.objects else {}
+        self._secret_names = {secret: name for name, secret in secrets.items()}
+
     def encode(self, value: Any, label: str) -> Any:
         """Convert a nested value to JSON-compatible data, for a checkpoint without pickle.
 
         Each tensor is appended to `tensors` and replaced by its index there.
         """
+        if type(value) is str and value in self._secret_names:
+            return {"secret": self._secret_names[value]}
         if type(value) in _JSON_SCALARS:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
@@ -222,7 +234,8 @@ class _JsonStateEncoder:
         for name, kind in _SEQUENCES.items():
             if type(value) is kind:
                 entries: list[Any] = list(cast("Iterable[Any]", value))
-                if all(type(entry) in _JSON_SCALARS for entry in entries):
+                are_scalars = all(type(entry) in _JSON_SCALARS for entry in entries)
+                if are_scalars and self._secret_names.keys().isdisjoint(entries):
                     return {name: entries}
                 return {name: [self.encode(e, f"{label}[{at}]") for at, e in enumerate(entries)]}
         if isinstance(value, Mapping):

@@ -99,10 +99,16 @@ def test_another_server_gets_the_whole_run(tmp_path):
     append(tmp_path, ("step", 1, {"loss": 2.0}))
     state(tmp_path, "complete")
     tracker, counts = FakeTracker(), []
-    for tracker.server in ("https://me:secret@one", "https://me:secret@one/", "https://two"):
+    renewed = "https://me:renewed@one"
+    for tracker.server in (
+        "https://me:secret@one",
+        "https://me:secret@one/",
+        renewed,
+        "https://two",
+    ):
         counts.append(upload_run_metrics(tmp_path, "mlflow", tracker)[0])
         assert "secret" not in (tmp_path / STATE_FILE).read_text()
-    assert counts == [1, 0, 1]
+    assert counts == [1, 0, 0, 1]
 
 
 def test_missing_metrics_and_bad_upload_state_are_rejected(tmp_path):
@@ -175,6 +181,16 @@ def test_wandb_offline_mode_is_read_from_the_client(mode, starts_over, monkeypat
     client = SimpleNamespace(Settings=dict, setup=lambda settings: session)
     monkeypatch.setitem(sys.modules, "wandb", client)
     assert connect_tracker("wandb", "", "mine").replaces_history is starts_over
+
+
+def test_wandb_gets_neither_the_command_line_nor_the_git_remote(monkeypatch):
+    given = {}
+    session = SimpleNamespace(settings=SimpleNamespace(mode="online"))
+    client = SimpleNamespace(Settings=given.update, setup=lambda settings: session)
+    monkeypatch.setitem(sys.modules, "wandb", client)
+    connect_tracker("wandb", "https://me:made-up@example.org", "mine")
+    assert given["x_disable_meta"]
+    assert given["disable_git"]
 
 
 def test_following_a_run_retries_after_a_tracker_error(tmp_path):

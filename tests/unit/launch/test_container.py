@@ -389,6 +389,7 @@ def test_build_prints_the_exact_command(tools, capsys):
     [
         (["there.sif"], "exists: remove it"),
         (["new.sif", "--build-arg", "wheels"], "write NAME=VALUE"),
+        (["new.sif", "--build-arg", "torch_index=https://me:made-up@a.org"], "may hold a secret"),
         (["new.sif", "--source", "."], "no checkout of hpctrain"),
     ],
 )
@@ -397,6 +398,18 @@ def test_build_refuses_invalid_options(tools, argv, message):
     Path("there.sif").touch()
     with pytest.raises(UsageError, match=message):
         app(["build", *argv], standalone_mode=False)
+
+
+@pytest.mark.parametrize(
+    "argument",
+    [
+        "torch_index=https://example.org:8080/whl/cpu",
+        "from=example.org/debian:12@sha256:0123456789abcdef",
+        "torch=torch @ git+ssh://git@example.org/torch.git@main",
+    ],
+)
+def test_build_accepts_addresses_without_a_secret(tools, argument):
+    build_with(b"numpy", "--build-arg", argument)
 
 
 def test_image_source_defaults_to_this_checkout():

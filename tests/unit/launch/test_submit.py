@@ -530,3 +530,34 @@ def test_remaining_budget_is_printed(submit):
     assert "10 node-hours are used and 190 node-hours left, 38 h on 5 nodes" in err
     assert 'export HPCTRAIN_ALLOCATION="$job_id ${#allocated[@]} $((' in script
     assert submit(*argv, "train.steps=3")[2] == ""
+
+
+@pytest.mark.parametrize(
+    ("site", "argv"),
+    [
+        ('environment.SERVICE_KEY = "made-up-key"', [CONFIG]),
+        ('environment.https_proxy = "http://me:made-up@proxy:80"', [CONFIG]),
+        ('setup = ["export WANDB_API_KEY=made-up"]', [CONFIG]),
+        ("", ["gated.toml"]),
+        ("", ["gated.toml", "--set", 'model.args.password="it\'s made-up"']),
+        ("", ["gated.toml", "--grid", "model.args.token=made-up-a,made-up-b"]),
+        ("", ["--env", "HF_TOKEN=made-up", "--", "python", "a.py", "--password", "it's made-up"]),
+    ],
+)
+def test_a_secret_is_only_in_private_files_and_in_no_output(site, argv, submit, monkeypatch):
+    monkeypatch.setattr("hpctrain.redaction._remembered", set())
+    Path("site.toml").write_text(f'scheduler = "slurm"\n{site}\n')
+    model = 'model.kind = "mine:net"\nmodel.args.token = "made-up"\n'
+    Path("gated.toml").write_text(f'base = "{CONFIG}"\n{model}')
+    before = os.umask(0o022)
+    try:
+        results = [submit("--site", "./site.toml", *more, *argv) for more in (["--dry-run"], [])]
+    finally:
+        os.umask(before)
+    assert [code for code, _, _ in results] == [0, 0]
+    assert "made-up" not in str(results)
+    written = [path for path in Path("runs").rglob("*") if path.is_file()]
+    holders = [path for path in written if b"made-up" in path.read_bytes()]
+    assert {path.stat().st_mode & 0o777 for path in holders} == {0o600}
+    _, printed, _ = results[0]
+    assert ("submit without --dry-run' >&2; exit 78" in printed) == (argv != ["gated.toml"])
