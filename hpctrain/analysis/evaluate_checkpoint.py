@@ -13,6 +13,8 @@ from hpctrain.errors import ConfigError
 from hpctrain.runs.checkpoint import restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
 from hpctrain.trainer import trainer_builder
+from hpctrain.trainer.changed_data import check_evaluated_data
+from hpctrain.trainer.evaluator import UNREADABLE
 from hpctrain.trainer.trainer_builder import TrainCommandOptions, build_or_resume_trainer
 
 
@@ -23,7 +25,7 @@ class EvaluationResult:
     checkpoint: str
     step: int
     samples: int
-    """Size of the validation set."""
+    """The number of validation samples that were evaluated."""
     results: dict[str, float]
     """The loss, the accuracy or rmse if the task has one, and the `evaluate.metrics` values."""
 
@@ -41,7 +43,7 @@ def evaluate_checkpoint(
     Raises:
         UsageError: There is no such checkpoint.
         ConfigError: The checkpoint is of another model.
-        DataError: The checkpoint is corrupt, or data is missing.
+        DataError: The checkpoint is corrupt, or the data are missing or have changed.
     """
     ckpt = find_and_broadcast_checkpoint(checkpoint, world.comm)
     if folder := find_enclosing_run_folder(ckpt.path):
@@ -52,7 +54,9 @@ def evaluate_checkpoint(
             trainer.ctx.flat.load_state(restore.load_model_from_checkpoint(ckpt.path))
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
+        check_evaluated_data(trainer.ctx, ckpt.path, ckpt.step)
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
-            built_in, by_variable, custom = trainer.evaluator.measure()
-        results = built_in | by_variable | custom
-        return EvaluationResult(str(ckpt.path), ckpt.step, len(trainer.ctx.data.test), results)
+            built_in, details, custom = trainer.evaluator.measure()
+        results = built_in | details | custom
+        n_samples = len(trainer.ctx.data.test) - int(details.get(UNREADABLE, 0))
+        return EvaluationResult(str(ckpt.path), ckpt.step, n_samples, results)

@@ -9,13 +9,15 @@ from typing import Any
 from hpctrain.compat.kept_settings import SAVED_BUCKET_MIB
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.run_config import Run
+from hpctrain.config.secrets import redact_config
 from hpctrain.config.toml_write import format_toml_value
+from hpctrain.redaction import MASK
 
 _NON_TRAINING_SECTIONS = {"name", "checkpoint", "record", "watchdog"}
 """Sections and keys on which no training step depends."""
 _PLACEMENT_KEYS = {
     "data.root", "data.stage", "data.workers", "data.prefetch", "data.every_folder",
-    "data.codes_as_numbers", "data.split_in_memory",
+    "data.codes_as_numbers", "data.split_in_memory", "data.changed_after_step",
     "exchange.dense_backend", "exchange.gpu_kernel",
     "train.device", "train.share_gpus", "train.threads",
 }  # fmt: skip
@@ -49,6 +51,8 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     new = {key: format_toml_value(value) for key, value in flatten_config(after).items()}
     differences = []
     for key in dict.fromkeys([*old, *new]):
+        if {old.get(key), new.get(key)} == {None, format_toml_value(MASK)}:
+            continue  # the secret has moved to or from the environment
         section, _, name = key.rpartition(".")
         kind = f"{section}.kind"
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
@@ -70,9 +74,10 @@ def key_affects_training(key: str) -> bool:
 def flatten_config(run: Run) -> dict[str, Any]:
     """Return every setting by its dotted key, defaults included. Pure.
 
-    The sections of a list are numbered from 0: `sync.0.period`.
+    The sections of a list are numbered from 0: `sync.0.period`. Secrets are masked, so a renewed
+    one is no change.
     """
-    return dict(iter_dotted_items(run.model_dump(exclude_none=True)))
+    return dict(iter_dotted_items(redact_config(run.model_dump(exclude_none=True))))
 
 
 def iter_dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

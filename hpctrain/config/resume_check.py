@@ -9,7 +9,7 @@ from typing import Any
 from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.compat.stored_config import complete_saved_data, list_verbatim_keys
 from hpctrain.config.aliases import printed_spelling
-from hpctrain.config.diff import ConfigChange, diff_configs
+from hpctrain.config.diff import ConfigChange, diff_configs, iter_dotted_items
 from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_read import parse_toml, read_config_text
@@ -22,7 +22,7 @@ from hpctrain.optimizer import AdamW
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
 
-_RESULT_AFFECTING_SECTIONS = {
+RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
@@ -119,8 +119,14 @@ def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, An
     return fixed | {key: kept[key] for key in kept if getattr(data, key) == fields[key].default}
 
 
-def describe_kept_forecast(requested: Run, resumed: Run) -> str:
-    """Return a warning if a resumed forecast cannot take the requested inputs or targets."""
+def check_kept_forecast(requested: Run, resumed: Run) -> str:
+    """Refuse other inputs or targets for a resumed forecast, or return a warning about them.
+
+    A run with `align = false` only warns, since it may be older than these keys and their example.
+
+    Raises:
+        ConfigError: The run was trained with another `history` or `predict_change`.
+    """
     kept = [
         f"{change.key} = {change.after} instead of {change.before}"
         for change in diff_configs(requested, resumed)
@@ -128,6 +134,11 @@ def describe_kept_forecast(requested: Run, resumed: Run) -> str:
     ]
     if not kept:
         return ""
+    if isinstance(resumed.data, ArrayFiles) and resumed.data.align:
+        raise ConfigError(
+            f"this run was trained with {' and '.join(kept)}. Resume it with its own settings, or "
+            "give another folder (--out) to train with the new ones"
+        )
     return (
         f"warning: this run keeps {' and '.join(kept)}, because its model was trained that way. "
         "Give another folder (--out) to train with the new settings"
@@ -157,26 +168,31 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
     if length_changed and not _has_trained_long_enough(status, requested.run.train):
         return False
-    check_completed_run_settings(run, changed)
+    check_completed_run_settings(run, changed, requested)
     return True
 
 
-def check_completed_run_settings(run: Path, changed: Sequence[ConfigChange]) -> None:
+def check_completed_run_settings(
+    run: Path, changed: Sequence[ConfigChange], requested: LoadedConfig
+) -> None:
     """Raise if a complete run was trained with settings other than the requested ones.
 
-    A run of another release is not compared, since its defaults may have differed.
+    Another release may have had other defaults, so its runs are compared only in the keys that the
+    requested configuration gives.
 
     Raises:
         UsageError: Settings that affect the result differ; the message names the keys.
     """
+    if changed and not read_config_text(run / "config.toml").startswith(add_version_header("")):
+        chosen = dict(iter_dotted_items(requested.tree))
+        changed = [c for c in changed if c.key in chosen and c.before != "unset"]
     conflicts = [
         f"{printed_spelling(change.key)} = {change.before}, not {change.after}"
         for change in changed
-        if change.key.partition(".")[0] in _RESULT_AFFECTING_SECTIONS
+        if change.key.partition(".")[0] in RESULT_AFFECTING_SECTIONS
         and not (change.key.startswith(_INFERRED_DATA_KEYS) and change.after == "unset")
     ]
-    this_release_header = add_version_header("")
-    if conflicts and read_config_text(run / "config.toml").startswith(this_release_header):
+    if conflicts:
         raise UsageError(
             f"{run}: this run is complete, and was trained with {'; '.join(conflicts)}. Give "
             "another folder (--out) or name for a new run; with a greater length (train.epochs) "

@@ -59,6 +59,10 @@ class Source(Table):
     """
     limit_test: int | None = Field(default=None, ge=1)
     """Use only the first N validation samples."""
+    changed_after_step: int | None = Field(default=None, ge=0)
+    """Resume from a checkpoint of this step, or an earlier one, although the data have changed
+    since. The refusal of such a resume names the step. A later change is refused again.
+    """
 
     @model_validator(mode="after")
     def _check_partition_and_alpha(self) -> Source:
@@ -373,7 +377,8 @@ class ImageFolder(OnDisk, Images):
 
     Classes are numbered alphabetically; hidden folders and folders without images are skipped.
     Files are decoded on demand by `workers` processes per rank and transferred as uint8. An
-    unreadable image is replaced by the next one of its class, with a warning.
+    unreadable training image is replaced by the next one of its class, with a warning. An
+    unreadable validation image is left out, and counted in the metric `unreadable_images`.
     """
 
     kind: Literal["images"] = "images"
@@ -474,11 +479,12 @@ class ArrayFiles(OnDisk, ItemSource):
     """
     align: bool = True
     """Match files by their axes, coordinates and times, and take values outside a valid range and
-    NetCDF's default fill value for gaps. If false, files are joined as they are stored, and a
-    mismatch only warns. Runs started before 0.9.0 keep false automatically.
+    NetCDF's default fill value for gaps. A new run on other times or grids is refused. If false,
+    files are joined and paired as they are stored. Runs started before 0.9.0 keep false
+    automatically.
     """
     _levels_are_channels: bool = PrivateAttr(default=False)
-    _trained_fields: dict[str, Any] = PrivateAttr(default_factory=dict)
+    _trained_fields: dict[str, Any] | None = PrivateAttr(default=None)
 
     @model_validator(mode="after")
     def _check_arrays_and_statistics(self) -> ArrayFiles:
@@ -514,13 +520,18 @@ class ArrayFiles(OnDisk, ItemSource):
     @property
     def trained_fields(self) -> dict[str, Any]:
         """The `DataSets.fields` that the run has stored, to which these files are fitted."""
-        return self._trained_fields
+        return self._trained_fields or {}
+
+    @property
+    def is_for_stored_run(self) -> bool:
+        """True if a model was already trained on these arrays, so that their pairing is settled."""
+        return self._trained_fields is not None
 
     def for_model(self, kind: str, trained_fields: dict[str, Any] | None = None) -> ArrayFiles:
         """Return a copy for a `model.kind`, and for the grid on which it was trained. Local."""
         source = self.model_copy()
         source._levels_are_channels = kind == "unet"
-        source._trained_fields = trained_fields or {}
+        source._trained_fields = trained_fields
         return source
 
     def list_arrays(self) -> dict[str, str]:

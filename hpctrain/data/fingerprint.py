@@ -1,200 +1,70 @@
-"""Fingerprints of a run's data files, by which a resume notices that they have changed.
+"""The fingerprint of a run's data, by which a resume notices that they have changed.
 
-A fingerprint depends on the contents only, not on a path or a modification time, so a moved or
-copied file keeps it. It is made from a few blocks, and can therefore miss a small edit of a large
-file.
+It holds summaries of the decoded samples, which prove a change, and hashes of the files. A hash
+also changes if the same samples are written anew, but may catch an edit that the summaries miss.
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
-import os
-from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
-from typing import NamedTuple
+from dataclasses import asdict, dataclass, field
+from typing import Any
 
 from hpctrain.data import config
-from hpctrain.data.arrays.formats import ZARR_METADATA
-from hpctrain.data.file_io import DecompressingReader, detect_compression, read_spread_blocks
-from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
+from hpctrain.data.file_hashes import hash_data_files
+from hpctrain.data.sample_summaries import summarize_data
 from hpctrain.data.shared_memory import run_on_local_rank_zero
-from hpctrain.data.sources.image_folder import ImageFileDataset
-from hpctrain.data.spec import DataSets, Samples
-from hpctrain.errors import DataError
+from hpctrain.data.spec import DataSets
+from hpctrain.data.value_summary import Summary
 from hpctrain.transport.communicator import Communicator
 
-_START_BYTES = 1 << 20
-_BLOCKS_PER_FILE = 64
-_FILES_PER_FOLDER = 256
-_BLOCKS_PER_FOLDER = 2 * _FILES_PER_FOLDER
-_GZIP_TRAILER_BYTES = 8
-_CHUNKS = " chunks"
-"""Ends the key of a Zarr array's second fingerprint, which an older checkpoint may lack."""
+_SUMMARIES = "summaries"
 
 
-class _Fingerprint(NamedTuple):
-    """The hashes of one file or folder."""
+@dataclass(frozen=True)
+class Fingerprint:
+    """What a checkpoint knows about the data on which it was trained. Any entry may be missing."""
 
-    start: str
-    """The hash of a file's first unpacked bytes, which its compression does not affect."""
-    storage: str
-    """The extension of the compression, "" for a plain file, or "folder"."""
-    rest: str
-    """The hash of the stored bytes, which is comparable only within one kind of storage."""
+    files: dict[str, Any] = field(default_factory=dict)
+    """The hashes of the files, by their key in [data]."""
+    summaries: dict[str, Summary] = field(default_factory=dict)
+    """The summaries of the samples, by names such as "training inputs"."""
 
-    def differs_from(self, other: _Fingerprint) -> bool:
-        if self.storage == other.storage:
-            return self != other
-        # A folder's fingerprint cannot be compared with that of the archive from which it was
-        # unpacked, so that case counts as unchanged.
-        return "folder" not in (self.storage, other.storage) and self.start != other.start
+    @classmethod
+    def parse(cls, text: str) -> Fingerprint:
+        """Read a result of `fingerprint_data`."""
+        files = json.loads(text or "{}")
+        summaries = files.pop(_SUMMARIES, {})
+        return cls(files, {part: Summary(**entry) for part, entry in summaries.items()})
+
+    def find_changed_parts(self, before: Fingerprint) -> list[str]:
+        """Return the names of the summaries that prove a change."""
+        return [
+            part
+            for part, summary in self.summaries.items()
+            if part in before.summaries and summary.differs_from(before.summaries[part])
+        ]
 
 
 def fingerprint_data(source: config.Source, data: DataSets, comm: Communicator) -> str:
-    """Return the fingerprints of the files of `source` as JSON, or "" if it names none.
+    """Return the fingerprint of the data as JSON, or "" if their settings define them. Collective.
 
-    Collective. Only rank 0 reads, and at most 8 MiB for each key of [data].
+    Rank 0 reads small data whole, and evenly spaced rows of large data.
     """
-    if isinstance(source, config.Digits | config.Synthetic | config.CustomData):
+    if isinstance(source, config.Digits | config.Synthetic):
         return ""
 
-    def read_all() -> dict[str, _Fingerprint]:
-        found = {}
-        for key, path in _find_files_if_present(source).items():
-            # An unreadable file is skipped here, and reported when a batch is read from it.
-            with suppress(OSError, DataError):
-                samples = data.test if key == "test" else data.train
-                found[key] = _fingerprint_path(source, path, samples)
-                if isinstance(source, config.ArrayFiles):
-                    found |= _fingerprint_zarr_chunks(source, key, path)
-        return found
+    def summarize() -> dict[str, Any]:
+        return {part: asdict(summary) for part, summary in summarize_data(source, data).items()}
 
-    return json.dumps(run_on_local_rank_zero(comm, read_all), sort_keys=True)
-
-
-def find_changed_data(source: config.Source, saved: str, current: str) -> dict[str, Path]:
-    """Return the files and folders that differ between two results of `fingerprint_data`. Local.
-
-    They are returned by their key in [data]. A key that only one result has is no change.
-    """
-    before = json.loads(saved or "{}")
-    now = json.loads(current or "{}")
-    return {
-        key: path
-        for key, path in _find_files_if_present(source).items()
-        for entry in (key, key + _CHUNKS)
-        if entry in before and entry in now
-        if _Fingerprint(*now[entry]).differs_from(_Fingerprint(*before[entry]))
-    }
-
-
-def _find_files_if_present(source: config.Source) -> dict[str, Path]:
-    try:
-        return source.find_data_files()
-    except DataError:  # the files were removed after they were read, which does no harm
-        return {}
-
-
-def _fingerprint_path(source: config.Source, path: Path, samples: Samples) -> _Fingerprint:
-    """Return the fingerprint of a file, or of those files of a folder that the reader uses."""
-    is_zarr = isinstance(source, config.ArrayFiles) and path.is_dir()
-    if is_zarr or is_pattern(path):
-        folder = base_folder(path)
-        return _fingerprint_folder([_file_to_hash(folder / name) for name in list_matches(path)])
-    if not path.is_dir():
-        return _fingerprint_file(path)
-    if isinstance(samples, ImageFileDataset):
-        # Reuse the dataset's file list, because listing the folder again could take minutes.
-        return _fingerprint_folder(samples.files)
-    if isinstance(source, config.CifarBinary):
-        return _fingerprint_folder(sorted(map(str, path.glob("[!.]*_batch*.bin"))))
-    # The folder holds a Parquet table. Hash its part files, but not markers such as _SUCCESS or
-    # checksums such as .part-0.crc.
-    parts = []
-    for parent, folders, names in os.walk(path):
-        folders[:] = [name for name in folders if not name.startswith((".", "_"))]
-        parts += [os.path.join(parent, name) for name in names if not name.startswith((".", "_"))]
-    return _fingerprint_folder(sorted(parts))
-
-
-def _fingerprint_zarr_chunks(
-    source: config.ArrayFiles, key: str, path: Path
-) -> dict[str, _Fingerprint]:
-    """Return the fingerprint of some chunks of a key's array, or {} if it is not in Zarr."""
-    folder = base_folder(path)
-    member = source.list_arrays()[key].partition(":")[2].strip("/")
-    stores = _spread(list_matches(path), _FILES_PER_FOLDER)
-    arrays = [folder / store / member for store in stores if (folder / store).is_dir()]
-    chunks = _pick_files(arrays, _FILES_PER_FOLDER)
-    return {key + _CHUNKS: _fingerprint_folder(chunks)} if arrays else {}
-
-
-def _pick_files(paths: list[Path], count: int) -> list[str]:
-    """Return about `count` files, evenly spread below `paths`, without listing all folders."""
-    files = [str(path) for path in paths if not path.is_dir()]
-    folders = [path for path in paths if path.is_dir()]
-    for folder in folders:
-        share = count // len(folders)
-        names = [name for name in list_matches(folder / "*") if name not in ZARR_METADATA]
-        files += _pick_files([folder / name for name in _spread(names, share)], share)
-    return files
-
-
-def _spread(names: list[str], count: int) -> list[str]:
-    """Return at most `count` evenly spaced names, including the last."""
-    count = min(count, len(names))
-    return [names[(index + 1) * len(names) // count - 1] for index in range(count)]
-
-
-def _file_to_hash(path: Path) -> str:
-    """Return a file itself, or the metadata of a Zarr store."""
-    for name in ZARR_METADATA:
-        if (path / name).exists():
-            return str(path / name)
-    return str(path)
-
-
-def _fingerprint_file(path: Path) -> _Fingerprint:
-    try:
-        with DecompressingReader(path) as stream:
-            start = stream.read(_START_BYTES)
-        storage = detect_compression(path)
-    except DataError:
-        # A plain file of token ids can begin with a compression format's magic bytes by chance.
-        return _Fingerprint("", "", _hash_blocks(path, _BLOCKS_PER_FILE))
-    if len(start) < _START_BYTES:
-        return _Fingerprint(_hash(start), storage, "")
-    if storage == ".gz":
-        # gzip ends with a checksum of the unpacked data, whereas its header holds a name and a
-        # time. The checksum is zero if the file ends with an empty member, as bgzip writes it.
-        with open(path, "rb") as file:
-            file.seek(-_GZIP_TRAILER_BYTES, os.SEEK_END)
-            trailer = file.read()
-        if any(trailer):
-            return _Fingerprint(_hash(start), storage, trailer.hex())
-    return _Fingerprint(_hash(start), storage, _hash_blocks(path, _BLOCKS_PER_FILE))
-
-
-def _fingerprint_folder(files: Sequence[str]) -> _Fingerprint:
-    """Hash the names of all files, which are sorted by folder, and blocks of some of them."""
-    if not files:
-        return _Fingerprint("", "folder", "")
-    shared_folder = os.path.commonpath([os.path.dirname(files[0]), os.path.dirname(files[-1])])
-    names = "\0".join(file[len(shared_folder) :] for file in files)
-    count = min(len(files), _FILES_PER_FOLDER)
-    # Evenly spaced files.
-    chosen = (Path(files[index * len(files) // count]) for index in range(count))
-    n_blocks = min(_BLOCKS_PER_FOLDER // count, _BLOCKS_PER_FILE)
-    hashes = [_hash_blocks(file, n_blocks) for file in chosen]
-    return _Fingerprint("", "folder", _hash(os.fsencode(names + "".join(hashes))))
-
-
-def _hash_blocks(path: Path, n_blocks: int) -> str:
-    """Hash the size of a file and some blocks from its start to its end."""
-    return _hash(f"{path.stat().st_size} ".encode() + read_spread_blocks(path, n_blocks))
-
-
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:16]
+    if isinstance(source, config.CustomData):
+        # What already differs between two ranks, such as unseeded noise, is no sign of a change.
+        summaries = comm.allgather_json(summarize() if comm.rank < 2 else None)
+        first, second = summaries[0], summaries[min(1, comm.size - 1)]
+        common = {part: entry for part, entry in first.items() if second.get(part) == entry}
+        return json.dumps({_SUMMARIES: common})
+    return json.dumps(
+        run_on_local_rank_zero(
+            comm, lambda: hash_data_files(source, data) | {_SUMMARIES: summarize()}
+        )
+    )

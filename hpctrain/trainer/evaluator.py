@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 
+import numpy as np
 import torch
 
 from hpctrain.clock import IntervalTrigger
@@ -15,7 +16,8 @@ from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.eval_loader import iter_eval_batches
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.loading.sampler import eval_batch_indices
-from hpctrain.errors import ConfigError
+from hpctrain.data.sources.image_folder import ImageFileDataset
+from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.custom_loss import LossTerms
 from hpctrain.models.loss import OnErrors, count_loss_targets, regression_rmse, validation_loss
 from hpctrain.models.module_snapshot import preserve_generators
@@ -27,6 +29,9 @@ from hpctrain.trainer.loss_terms import ValidationTerms
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import VariableErrors
 from hpctrain.transport.communicator import Communicator
+
+UNREADABLE = "unreadable_images"
+"""The metric that counts the images which a validation has left out, if there are any."""
 
 
 class Evaluator:
@@ -42,6 +47,7 @@ class Evaluator:
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
         self._is_seeded = True
+        self._has_reported_unreadable = False
 
     def is_validation_due(self) -> bool:
         """Return True if the configured number of steps or epochs calls for a validation now.
@@ -69,7 +75,7 @@ class Evaluator:
         started_s = time.perf_counter()
         ctx.sync_rules.finish_pending()
         with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
-            results, by_variable, custom = self.measure()
+            results, details, custom = self.measure()
             is_best = stopping.update_best_metric(results | custom, ctx.clock.step)
             if is_best and ctx.comm.rank == 0:
                 model = cpu_state_dict(ctx)
@@ -84,36 +90,66 @@ class Evaluator:
             results |= ctx.eval_weights.metric_stats_over_replicas(
                 replica_results, ctx.sync_rules.leader_replica
             )
-        custom = by_variable | custom
+        custom = details | custom
         self.results = results | custom
         eval_s = time.perf_counter() - started_s
         ctx.logger.log_evaluation(
             ctx.clock, results, eval_s, custom, stopping.best_metric_log_fields()
         )
+        if UNREADABLE in details and not self._has_reported_unreadable:
+            self._has_reported_unreadable = True
+            ctx.logger.warn(
+                ctx.clock,
+                f"{details[UNREADABLE]:,} of {len(ctx.data.test):,} validation images cannot "
+                "be read, and are left out. The logs of the ranks name them",
+            )
         if warning := stopping.pop_direction_warning(is_last=is_last):
             ctx.logger.warn(ctx.clock, warning)
 
     def measure(self) -> tuple[dict[str, float], dict[str, float], dict[str, float]]:
-        """Return the built-in metrics, the errors by variable, and custom metrics. Collective."""
+        """Return the built-in metrics, their details, and custom metrics. Collective.
+
+        The details are the errors by variable, or the number of unreadable images.
+        """
         ctx = self._ctx
         custom = CustomMetrics(ctx)
         errors = self._variable_errors
         on_errors = errors.add if errors else None
         terms = ValidationTerms()
+        batch_sizes = []
+
+        def on_batch(inputs: BatchData, targets: BatchData) -> None:
+            batch_sizes.append(len(inputs))
+            custom.store_batch_outputs(inputs, targets)
+
         with self._use_validation_seed():
-            results = compute_validation_metrics(
-                ctx, ctx.comm, custom.store_batch_outputs, on_errors, terms
-            )
-            by_variable = errors.finish() if errors else {}
+            results = compute_validation_metrics(ctx, ctx.comm, on_batch, on_errors, terms)
+            details = errors.finish() if errors else {}
+            details |= self._count_unreadable_images(sum(batch_sizes))
             metrics = custom.gather_and_compute(ctx.comm)
         if not hasattr(ctx.flat.module, "per_sample_loss"):
-            return results, by_variable, metrics
+            return results, details, metrics
         means = terms.reduce(ctx.comm)
         if both := sorted(means.keys() & metrics.keys()):
             raise ConfigError(
                 f'per_sample_loss and evaluate.metrics both return "{both[0]}"; rename one of them'
             )
-        return results, by_variable, means | metrics
+        return results, details, means | metrics
+
+    def _count_unreadable_images(self, n_evaluated: int) -> dict[str, float]:
+        """Return the metric of the images that the ranks have left out, or {}. Collective."""
+        samples = self._ctx.data.test
+        if not isinstance(samples, ImageFileDataset):
+            return {}
+        total = np.array([n_evaluated], np.float64)
+        self._ctx.comm.allreduce(total)
+        if not total[0]:
+            raise DataError(
+                "none of the validation images can be read; replace them. The logs of the ranks "
+                "name the files"
+            )
+        n_unreadable = len(samples) - int(total[0])
+        return {UNREADABLE: n_unreadable} if n_unreadable else {}
 
     @contextmanager
     def _use_validation_seed(self) -> Iterator[None]:
@@ -194,9 +230,12 @@ def validation_batches(
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
-    for batch in iter_eval_batches(samples, ranges, ctx.device, ctx.data.processes):
+    batches = iter_eval_batches(samples, ranges, ctx.device, ctx.data.processes)
+    for indices, (inputs, targets) in zip(ranges, batches, strict=True):
         ctx.send_watchdog_heartbeat("evaluate")
-        yield batch
+        # Unreadable images can shrink a batch below the size that the model can evaluate.
+        if len(inputs) >= min(len(indices), 2 if never_single else 1):
+            yield inputs, targets
 
 
 def build_eval_metrics(

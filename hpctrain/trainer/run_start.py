@@ -15,9 +15,9 @@ from hpctrain.config.resume_check import (
     with_saved_class_labels,
 )
 from hpctrain.config.run_config import Run
+from hpctrain.config.secrets import store_secrets
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
-from hpctrain.data.fingerprint import find_changed_data
 from hpctrain.errors import DataError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.runs import environment_info
@@ -88,7 +88,7 @@ def log_run_start(
             before = with_saved_class_labels(before, claimed_run.folder.path)
             changed = diff_configs(before, resolved)
         if clock.done or trainer.evaluator.early_stopping.should_stop:
-            check_completed_run_settings(claimed_run.folder.path, changed)
+            check_completed_run_settings(claimed_run.folder.path, changed, loaded)
             status = read_status(claimed_run.folder.path)
             finished = status is not None and status.state == "complete"
     run_manager.start_metrics_logger(
@@ -100,18 +100,20 @@ def log_run_start(
     logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:
         logger.print_lines([f"complete  after step {clock.step:,}; its files stay as they are"])
-        for text in _describe_changed_data(trainer):
+        for text in trainer.data_warnings:
             warn_user(f"warning: {text}")
     elif claimed_run:
         config = add_version_header(ctx.config_toml)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
-        all_facts = setup | facts | {"data": stat_data_files(resolved.data.find_data_files())}
+        data_files = stat_data_files(resolved.data.find_data_files())
+        all_facts = setup | facts | {"data": data_files, "launch": claimed_run.launch}
         description = environment_info.collect_environment_info(run_manager.topology, all_facts)
+        store_secrets(claimed_run.folder.path, resolved)
         claimed_run.folder.write_startup_files(None if checkpoint else config, description)
         write_data_description(claimed_run.folder.path, ctx.data)
         if checkpoint:
             logger.log_resume(clock, checkpoint, config, [str(change) for change in changed])
-            for text in _describe_changed_data(trainer):
+            for text in trainer.data_warnings:
                 logger.warn(clock, text)
                 add_resume_warning(claimed_run.folder.path, "changed", text)
     if finished:
@@ -130,18 +132,6 @@ def _describe_idle_cores(ctx: TrainingContext, cores: CpuAffinity) -> list[str]:
     workers = getattr(ctx.config.data, "workers", None) or 0
     text = cores.describe_idle_allocation(torch.get_num_threads() + workers)
     return [text] if text else []
-
-
-def _describe_changed_data(trainer: Trainer) -> list[str]:
-    """Return a warning for each data file that differs from the resumed checkpoint's."""
-    ctx = trainer.ctx
-    saved = trainer.checkpoint_data_fingerprint
-    current = ctx.data_fingerprint
-    return [
-        f"data.{key}: {path} has changed since the checkpoint of step {ctx.clock.step:,}. If that "
-        "is not intended, restore the earlier data, or start a new run"
-        for key, path in find_changed_data(ctx.config.data, saved, current).items()
-    ]
 
 
 def find_changed_data_files(run: Run, env_file: Path) -> list[str]:

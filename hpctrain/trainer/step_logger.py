@@ -80,8 +80,8 @@ class StepLogger:
             yield "replicas skip updates whose loss or gradient is inf or NaN"
         if sums and sums.unreadable:
             yield (
-                "some images cannot be read, and the next image of the same class replaces each. "
-                "The logs of the ranks name them"
+                "some training images cannot be read, and the next image of the same class "
+                "replaces each. The logs of the ranks name them"
             )
         reports_unused = step == _UNUSED_PARAMS_STEP and ctx.comm.rank == 0
         names = ctx.unused_params.never_used_names if reports_unused else []

@@ -34,6 +34,8 @@ class Trainer:
         """The configuration stored in the checkpoint that was resumed; "" if there is none."""
         self.checkpoint_data_fingerprint = ""
         """The fingerprint of the data in that checkpoint; "" if it has none."""
+        self.data_warnings: list[str] = []
+        """How the data differ from those of that checkpoint, although the run continues."""
         self._checks_last_batch = ctx.config.batch.adaptive
         """True until a tiny batch is reported. A fixed batch size is checked at the start."""
         self._ends_without_step = False

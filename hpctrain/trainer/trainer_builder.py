@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -18,15 +18,17 @@ import torch
 
 from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.compat.replaced_example import replaced_example_warning
+from hpctrain.config.launch_description import describe_configured_launch
 from hpctrain.config.loader import LoadedConfig, load_config
 from hpctrain.config.resume_check import (
-    describe_kept_forecast,
+    check_kept_forecast,
     find_run_config,
     is_run_complete,
     load_checkpoint_config,
     with_saved_defaults,
 )
 from hpctrain.config.run_config import Run
+from hpctrain.config.secrets import refuse_withheld_secrets
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.control.cpu_affinity import find_cpu_affinity
 from hpctrain.control.device_setup import (
@@ -46,7 +48,6 @@ from hpctrain.models.compile_and_recompute import compile_layers, enable_activat
 from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
-from hpctrain.models.sync_batchnorm import warn_if_batch_norm_stays_local
 from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
@@ -59,6 +60,7 @@ from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import find_enclosing_run_folder, open_and_lock_run_folder
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
+from hpctrain.trainer.changed_data import check_resumed_data
 from hpctrain.trainer.run_start import log_run_start
 from hpctrain.trainer.sanity_check import list_startup_warnings
 from hpctrain.trainer.trainer import Trainer
@@ -90,6 +92,8 @@ class TrainCommandOptions:
     """The checkpoint that the caller of a dry run will load, for which the model is built."""
     reuse_memory: bool = False
     """Let a CPU run keep freed memory for its next steps. This affects the whole process."""
+    script_arguments: Sequence[str] | None = None
+    """The arguments of the script that has called `hpctrain.train`; None for the command."""
 
 
 @dataclass(frozen=True)
@@ -234,9 +238,11 @@ def build_run_manager(
     """
     claimed_run = None
     if not options.dry_run:
+        refuse_withheld_secrets(loaded.run, loaded.source)
+        launch = describe_configured_launch(loaded, options.script_arguments)
         claimed_run = cleanup.enter_context(
             open_and_lock_run_folder(
-                loaded.run.name, options.out, options.resume, comm, keeper=keeper
+                loaded.run.name, options.out, options.resume, comm, keeper=keeper, launch=launch
             )
         )
         if claimed_run.checkpoint:
@@ -246,12 +252,13 @@ def build_run_manager(
             # If no configuration was named, the resumed run also keeps the one in its folder.
             if replaced or loaded.source.startswith("embedded"):
                 loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
+                refuse_withheld_secrets(loaded.run, loaded.source)
         # Called only for its errors, which should come before the slow loading of the data.
         if comm.rank == 0:
             is_run_complete(claimed_run.folder.path, loaded)
         if claimed_run.checkpoint:
             resumed = with_saved_defaults(loaded.run, claimed_run.folder.path)
-            if comm.rank == 0 and (kept := describe_kept_forecast(loaded.run, resumed)):
+            if (kept := check_kept_forecast(loaded.run, resumed)) and comm.rank == 0:
                 warn_user(kept)
             loaded = replace(loaded, run=resumed)
             saved = load_checkpoint_config(claimed_run.folder.path, config_toml="")
@@ -293,6 +300,7 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> di
             rng.seed_per_rank(ctx.clock.samples)
         assert run_manager.claimed_run
         folder = run_manager.claimed_run.folder
+        trainer.data_warnings = check_resumed_data(trainer, folder.path)
         trainer.evaluator.early_stopping.restore_from_files(folder, ctx.clock.step, ctx.comm)
         return trainer.state_dict()
     return state
@@ -314,7 +322,7 @@ def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> D
         )
         if isinstance(source, ArrayFiles):
             fields = run_on_local_rank_zero(comm, lambda: _read_trained_fields(checkpoint))
-            source = source.for_model(run.model.kind, fields)
+            source = source.for_model(run.model.kind, fields if checkpoint else None)
         source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
         data: DataSets = source.with_inspected_files(comm).load(node, run.seed)
         check_equal_sample_counts(data, comm)
@@ -368,8 +376,6 @@ def build_model(
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
     if not checkpoint and run.model.start and comm.rank == 0:
         warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
-    if comm.rank == 0:
-        warn_if_batch_norm_stays_local(module, comm.size)
     flat.broadcast(comm)
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)

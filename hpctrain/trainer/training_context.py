@@ -18,7 +18,7 @@ from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.clock import TrainingClock
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
-from hpctrain.config.toml_write import config_to_toml
+from hpctrain.config.secrets import config_to_public_toml
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.control.build_sync_rules import (
     build_sync_rules,
@@ -49,6 +49,7 @@ from hpctrain.runs.metrics.run_logger import RunLogger
 from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
+from hpctrain.trainer.batchnorm_sync import BatchNormSync
 from hpctrain.trainer.build_exchange import build_exchange_and_optimizer
 from hpctrain.trainer.loss_terms import TrainingTerms
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
@@ -133,6 +134,7 @@ class TrainingContext:
             )
         self.single_samples = SingleSampleCheck(flat, data, train, self.preserve_rng_and_buffers)
         self.clock, sampler = self._build_clock_and_sampler(train, stored)
+        self.batchnorm_sync = BatchNormSync(self, stored)
         self.measurement = self._build_grad_noise_monitor()
         self.batch_controller = self._build_batch_controller(train)
         micro_batch = config.batch.micro_for(comm.size)
@@ -154,8 +156,8 @@ class TrainingContext:
         completed = {"data": data_config, "exchange": node_defaults.apply_to(config.exchange)}
         self.resolved_config = config.model_copy(update=completed)
         """The configuration, completed with the values that follow from the data and the nodes."""
-        self.config_toml = config_to_toml(self.resolved_config)
-        """The resolved configuration as TOML, which every checkpoint stores."""
+        self.config_toml = config_to_public_toml(self.resolved_config)
+        """The resolved configuration as TOML, without secrets, which every checkpoint stores."""
         self.data_fingerprint = self._fingerprint_data() if run_manager.claimed_run else ""
         self.ema = EmaWeights(flat, config.train.average)
         self.budget = (
@@ -192,7 +194,7 @@ class TrainingContext:
         )
 
     def _fingerprint_data(self) -> str:
-        """Return the hashes of the data files, which every checkpoint stores. Collective."""
+        """Return the fingerprint of the data, which every checkpoint stores. Collective."""
         with warn_if_slow("reading the data for their fingerprint"):
             return fingerprint_data(self.config.data, self.data, self.comm)
 
@@ -240,7 +242,7 @@ class TrainingContext:
         for name in ("model", "optimiser", "exchange", "sync", "regulariser"):
             states[name] = self.replicas.mark_state_per_replica(states[name])
         states["exchange"] = self._bucket_sizing.add_to(states["exchange"])
-        states["order"].counters |= self.single_samples.counters
+        states["order"].counters |= self.single_samples.counters | self.batchnorm_sync.counters
         for name, scopes in self._scopes.items():
             states[name].counters |= scopes.counters
         return states

@@ -128,6 +128,17 @@ def has_same_points(axis: Axis, other: Axis) -> bool:
     return np.array_equal(np.sort(locate(other, axis)), np.arange(axis.length))
 
 
+def describe_other_points(name: str, axis: Axis, other_name: str, other: Axis) -> str:
+    """Return a sentence that shows how the axes of two arrays differ."""
+    own = axis.describe()
+    theirs = other.describe()
+    if own == theirs:  # they differ among the values that are left out
+        index = int(np.argmax(locate(axis, other) != np.arange(axis.length)))
+        own += f" with {format_value(axis.values[index])}"
+        theirs += f" with {format_value(other.values[index])}"
+    return f"{name} has {own}, but {other_name} has {theirs}"
+
+
 def find_point_order(axis: Axis, reference: Axis) -> tuple[int, ...]:
     """Return the indices that put an axis into the order of `reference`, or () if it stays."""
     if has_same_points(axis, reference):

@@ -6,9 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations
 
-import numpy as np
-
-from hpctrain.data.arrays.axes import Axis, find_point_order, format_value, has_same_points, locate
+from hpctrain.data.arrays.axes import Axis, describe_other_points, find_point_order, has_same_points
 from hpctrain.data.arrays.fields import Field
 from hpctrain.data.arrays.headers import Header
 from hpctrain.data.arrays.layout import (
@@ -167,14 +165,8 @@ class CommonGrid:
             return
         if has_same_points(axis, other):
             return
-        own = axis.describe()
-        theirs = other.describe()
-        if own == theirs:  # they differ among the values that are left out
-            index = int(np.argmax(locate(axis, other) != np.arange(axis.length)))
-            own += f" with {format_value(axis.values[index])}"
-            theirs += f" with {format_value(other.values[index])}"
         self.warnings[subject] = (
-            f"{name} has {own}, but {other_name} has {theirs}. Their points are matched by "
+            f"{describe_other_points(name, axis, other_name, other)}. Their points are matched by "
             "position; if that is not intended, put both on one grid"
         )
 

@@ -14,6 +14,10 @@ from hpctrain.data.arrays.time_axis import Times
 from hpctrain.data.arrays.timeline import Timeline, join_times, keep_stored_order, sort_by_time
 from hpctrain.data.arrays.variable import Variable
 
+NEAREST_STEPS = 0.49
+"""Times or points that are less than so many steps apart are each other's nearest."""
+_ROUNDING_STEPS = 0.01
+
 
 @dataclass
 class Series:
@@ -135,8 +139,8 @@ def follow_main_input(split: list[Series]) -> None:
             series.timeline = Timeline(ordered, order)
 
 
-def describe_other_times(series: Series, main: Series) -> str:
-    """Return a warning if the rows of a variable have other times than those of the main input."""
+def describe_other_times(series: Series, main: Series, steps: float = _ROUNDING_STEPS) -> str:
+    """Describe the first row whose time is more than so many steps from the main input's."""
     if not series.timeline or not main.timeline or series.timeline is main.timeline:
         return ""
     if not all(series.list_times()) or not all(main.list_times()):
@@ -144,21 +148,19 @@ def describe_other_times(series: Series, main: Series) -> str:
     own = series.timeline.times
     wanted = main.timeline.times
     is_known = np.isfinite(own.convert_like(wanted) - wanted.values)
-    differs = is_known & ~_are_equal(wanted, own)
+    differs = is_known & ~_are_equal(wanted, own, steps)
     if not differs.any():
         return ""
     row = int(differs.argmax())
     return (
-        f"{series.name} has the time {own.format(row)} where {main.name} has "
-        f"{wanted.format(row)}. Their rows are paired by position; if that is not intended, "
-        "select the same times in both"
+        f"{series.name} has the time {own.format(row)} where {main.name} has {wanted.format(row)}"
     )
 
 
-def _are_equal(times: Times, other: Times) -> np.ndarray:
-    """Return for each row whether the times agree within a hundredth of the shortest step."""
-    steps = np.diff(np.unique(times.values))
-    tolerance = 0.01 * steps.min() if len(steps) else 0
+def _are_equal(times: Times, other: Times, steps: float = _ROUNDING_STEPS) -> np.ndarray:
+    """Return for each row whether the times agree within so many of their shortest steps."""
+    lengths = np.diff(np.unique(times.values))
+    tolerance = steps * lengths.min() if len(lengths) else 0
     converted = other.convert_like(times)
     is_equal: np.ndarray = np.isclose(converted, times.values, rtol=1e-12, atol=tolerance)
     return is_equal

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -19,6 +19,7 @@ from hpctrain.data.arrays.fields import Fields
 from hpctrain.data.arrays.headers import Header, read_headers
 from hpctrain.data.arrays.implied_gaps import settle_implied_gaps
 from hpctrain.data.arrays.layout import Layout
+from hpctrain.data.arrays.point_pairing import find_grid_mismatch
 from hpctrain.data.arrays.row_axis import RowAxis, find_main_input
 from hpctrain.data.arrays.time_axis import TimeStep, is_one_step
 from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_lengths
@@ -40,6 +41,8 @@ class Inspection:
     fields: Fields
     warnings: dict[str, str]
     """Messages by their subject."""
+    mismatches: list[str] = field(default_factory=list)
+    """Why the coordinates leave doubt about which values belong together, with a remedy."""
 
     @property
     def variables(self) -> dict[str, list[Variable]]:
@@ -76,6 +79,8 @@ def inspect_variables(
         stored.warnings["refusal"] = f"{error}. {NOT_ALIGNED}"
     else:
         _warn_of_differences(stored, aligned)
+        if not config.trained_fields:
+            _keep_target_shift(stored, aligned)
     return stored
 
 
@@ -95,6 +100,7 @@ class _Aligner:
         self._predicts = predicts
         self._series: dict[str, list[Series]] = {}
         self._warnings: dict[str, str] = {}
+        self._mismatches: list[str] = []
         self._grid = CommonGrid(
             bool(config.channels_last), config.levels_are_channels, self._warnings
         )
@@ -115,7 +121,7 @@ class _Aligner:
         if "test_inputs" in self._names:
             self._align_split("test_")
         main = self._series["inputs"][self._main]
-        return Inspection(self._series, main, self._fields, self._warnings)
+        return Inspection(self._series, main, self._fields, self._warnings, self._mismatches)
 
     def _align_split(self, prefix: str) -> Fields:
         """Align the inputs and targets of the training set, or with "test_" the validation set."""
@@ -142,6 +148,8 @@ class _Aligner:
                 fields.inputs[index] = replace(described_input, is_static=series.variable.is_static)
         self._warn_of_bare_targets(main, targets)
         self._order_rows([main, *(series for series in inputs + targets if series is not main)])
+        if not self._predicts:
+            self._compare_grids(inputs + targets, fields, is_training=not prefix)
         if not trained:
             fields.time_step = _measure_time_step(main, targets)
         elif self._row_axis.is_forecast:
@@ -171,6 +179,7 @@ class _Aligner:
 
     def _warn_of_bare_targets(self, main: Series, targets: list[Series]) -> None:
         is_reordered = any(own.axis_order or own.point_orders for own in main.variable.layouts)
+        first_layouts = self._series["inputs"][self._main].variable.layouts
         for series in targets:
             axes = series.files.first_axes
             if is_reordered and len(axes) > 1 and not any(axis.role for axis in axes):
@@ -179,6 +188,21 @@ class _Aligner:
                     f"{series.name} has none, and stays as it is. If each target has the order of "
                     "its own input, set data.align = false"
                 )
+                # If all inputs are reordered alike, the targets fit them all equally well.
+                if len({*main.variable.layouts, *first_layouts}) > 1:
+                    self._mismatches.append(f"{self._warnings['bare']}; else give it coordinates")
+
+    def _compare_grids(self, split: list[Series], fields: Fields, *, is_training: bool) -> None:
+        described = fields.inputs + fields.targets
+        is_forecast = self._row_axis.is_forecast
+        text = find_grid_mismatch(
+            split, described, is_forecast=is_forecast, is_training=is_training
+        )
+        if text:
+            self._mismatches.append(
+                f"{text}. Put both on one grid, or set data.align = false to pair their points by "
+                "position"
+            )
 
     def _order_rows(self, split: list[Series]) -> None:
         """Give all variables the rows of the first."""
@@ -189,12 +213,24 @@ class _Aligner:
             if not self._row_axis.is_forecast:
                 common_rows.follow_main_input(split)
             for series in split[1:]:
-                if text := common_rows.describe_other_times(series, split[0]):
-                    self._warnings.setdefault("times", text)
+                self._compare_times(series, split[0])
         except BackendError as error:  # h5py alone is enough to train on these files
             self._warnings["times"] = f"the times of the arrays were not compared: {error}"
         if not self._predicts:
             _add_timeline_warnings(self._warnings, split)
+
+    def _compare_times(self, series: Series, main: Series) -> None:
+        if text := common_rows.describe_other_times(series, main):
+            self._warnings.setdefault(
+                "times",
+                f"{text}. Their rows are paired by position; if that is not intended, select the "
+                "same times in both",
+            )
+        if text := common_rows.describe_other_times(series, main, common_rows.NEAREST_STEPS):
+            self._mismatches.append(
+                f"{text}. Select the same times in both; for a forecast, data.lead then shifts the "
+                "targets. To pair the rows by position as they are, set data.align = false"
+            )
 
     def _compare_time_steps(self, main: Series, trained: TimeStep | None) -> None:
         own = _measure_time_step(main, [])
@@ -206,6 +242,10 @@ class _Aligner:
             self._warnings["step"] = (
                 f"{main.name} has time steps of {times.format_duration(own.length)}, but the "
                 f"training set has {times.format_duration(expected)}, which the model forecasts"
+            )
+            self._mismatches.append(
+                f"{self._warnings['step']}. Resample one of them, or set data.align = false to let "
+                "data.lead count rows in both"
             )
 
 
@@ -277,6 +317,15 @@ def _take_as_stored(
     if not predicts:
         _add_timeline_warnings(inspection.warnings, [s for side in found.values() for s in side])
     return inspection
+
+
+def _keep_target_shift(stored: Inspection, aligned: Inspection) -> None:
+    """Record how far the targets lie ahead, so that `predict` gives them their own times."""
+    step = aligned.fields.time_step
+    is_reordered = any(one.segments for side in aligned.variables.values() for one in side)
+    if step and step.target_shift and not is_reordered:
+        own = stored.fields.time_step or step
+        stored.fields.time_step = replace(own, target_shift=step.target_shift)
 
 
 def _warn_of_differences(stored: Inspection, aligned: Inspection) -> None:

@@ -10,7 +10,7 @@ import numpy as np
 
 from hpctrain.data.arrays.formats import ArrayFile, open_array_file
 from hpctrain.data.arrays.stored_array import StoredArray, float_dtype
-from hpctrain.data.arrays.variable import Variable
+from hpctrain.data.arrays.variable import Variable, find_stored_rows
 from hpctrain.data.file_io import DataSearchPath
 from hpctrain.errors import DataError
 
@@ -71,9 +71,7 @@ class JoinedArray:
         """Return the values of ascending, distinct rows, with NaN for missing values."""
         if not self.variable.segments:
             return self._read_stored(rows)
-        firsts, stored_firsts = self._segments
-        segment = np.searchsorted(firsts, rows, side="right") - 1
-        stored_rows = rows - firsts[segment] + stored_firsts[segment]
+        stored_rows = find_stored_rows(self._segments, rows)
         ascending, inverse = np.unique(stored_rows, return_inverse=True)
         return self._read_stored(ascending).take(inverse, axis=0)
 

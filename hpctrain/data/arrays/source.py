@@ -178,6 +178,8 @@ def inspect_arrays(config: ArrayFiles) -> dict[str, Any]:
 def _survey(config: ArrayFiles) -> _Survey:
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
     inspection = inspect_variables(config, names)
+    if inspection.mismatches and not config.is_for_stored_run:
+        raise DataError(inspection.mismatches[0])
     reading = _plan_reading(config, inspection.variables)
     train, test = _open_datasets(config.root, names, reading)
     survey = _Survey(reading, inspection, [train] if test is None else [train, test])

@@ -107,6 +107,14 @@ class Variable:
             self.segments = list(zip(starts, stored_rows[starts].tolist(), strict=True))
 
 
+def find_stored_rows(segments: np.ndarray, rows: np.ndarray) -> np.ndarray:
+    """Return the stored row of each row, given the transposed `Variable.segments`."""
+    firsts, stored_firsts = segments
+    segment = np.searchsorted(firsts, rows, side="right") - 1
+    stored_rows: np.ndarray = rows - firsts[segment] + stored_firsts[segment]
+    return stored_rows
+
+
 def row_axes(header: Header, row_axis: int | None) -> tuple[Axis, ...]:
     """Return the stored axes of one row."""
     return tuple(axis for index, axis in enumerate(header.axes) if index != row_axis)

@@ -114,14 +114,15 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
     limits = (config.limit_train, config.limit_test)
     mean, std = channel_statistics(config)
     splits = []
-    bad: set[str] = set()
     for (folder, rows), limit, trains in zip(selection, limits, (True, False), strict=True):
         count = cap_sample_count(len(rows), limit)
         # Rows are sorted by class, so take evenly spaced ones.
         rows = rows[np.arange(count) * len(rows) // count]
         paths = files[folder]
         labels = labels_N[folder][rows]
-        splits.append(ImageFileDataset(paths, rows, labels, trains, read, workers, mean, std, bad))
+        splits.append(
+            ImageFileDataset(paths, rows, labels, trains, read, workers, mean, std, set())
+        )
     return DataSets(
         splits[0],
         splits[1],
@@ -133,7 +134,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
         class_error=scan.class_error,
         warnings=scan.warnings,
         hint=SAME_SPLIT_HINT if config.test and _test_folder_is_train_folder(config) else "",
-        unreadable=bad,
+        unreadable=splits[0].unreadable,
     )
 
 
@@ -335,7 +336,8 @@ def _diagnose_class_folders(folder: Path, classes: Sequence[str]) -> str:
 class ImageFileDataset:
     """A training or validation set of image files, which are decoded when a batch is read.
 
-    It implements the `CompactDataset` protocol.
+    It implements the `CompactDataset` protocol, except that a validation batch lacks the images
+    that cannot be decoded.
     """
 
     files: Sequence[str]
@@ -364,20 +366,40 @@ class ImageFileDataset:
         return self.to_model_inputs(inputs), targets
 
     def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
+        if not self.is_train:
+            return self._read_readable_images(indices)
         rows = self.rows[indices].tolist()
         chosen = [self._skip_corrupt_image(int(index)) for index in indices]
         while True:
-            request = ([self.files[self.rows[index]] for index in chosen], self.is_train)
+            request = ([self.files[self.rows[index]] for index in chosen], True)
             read = self.workers.read_batch if self.workers else self.read
             images, damaged = read(request, rows, epoch)
             if not damaged:
                 return images, torch.from_numpy(self.labels_N[indices])
             for slot, reason in damaged.items():
-                file = request[0][slot]
-                self.unreadable.add(file)
+                text = f"{reason}; the next image of its class stands in for it"
+                self._report(request[0][slot], text)
                 chosen[slot] = self._skip_corrupt_image(int(indices[slot]), reason)
-                log = _log.warning if len(self.unreadable) <= _MAX_WARNINGS else _log.info
-                log("%s: %s; the next image of its class stands in for it", file, reason)
+
+    def _read_readable_images(self, indices: np.ndarray) -> tuple[Tensor, Tensor]:
+        """Read a validation batch without its corrupt images, since a substitute counts twice."""
+        rows = self.rows[indices].tolist()
+        files = [self.files[row] for row in rows]
+        read = self.workers.read_batch if self.workers else self.read
+        images, damaged = read((files, False), rows, 0)
+        labels = torch.from_numpy(self.labels_N[indices])
+        if not damaged:
+            return images, labels
+        for slot, reason in damaged.items():
+            if files[slot] not in self.unreadable:
+                self._report(files[slot], f"{reason}; validation leaves it out")
+        kept = [slot for slot in range(len(rows)) if slot not in damaged]
+        return images[kept], labels[kept]
+
+    def _report(self, file: str, text: str) -> None:
+        self.unreadable.add(file)
+        log = _log.warning if len(self.unreadable) <= _MAX_WARNINGS else _log.info
+        log("%s: %s", file, text)
 
     def _skip_corrupt_image(self, index: int, reason: str = "cannot be read as an image") -> int:
         """Return `index`, or the next image of its class if this one is known to be corrupt.
@@ -464,6 +486,16 @@ def _decode_image(
         raise _CorruptImageError(f"cannot be read as an image: {error}") from None
     pixels = np.asarray(small)
     return pixels[:, ::-1] if rng is not None and rng.random() < 0.5 else pixels
+
+
+def read_thumbnail(file: str, exif_orientation: bool) -> np.ndarray:
+    """Return the mean colors (2, 2, 3) of an image's quarters, or NaN if it is unreadable."""
+    try:
+        pixels = _decode_image(file, 16, None, exif_orientation)
+    except (_CorruptImageError, DataError):
+        return np.full((2, 2, 3), np.nan)
+    means: np.ndarray = pixels.reshape(2, 8, 2, 8, 3).mean(axis=(1, 3))
+    return means
 
 
 def _turn_upright(image: Any) -> None:

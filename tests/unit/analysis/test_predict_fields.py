@@ -113,7 +113,7 @@ def test_targets_that_the_user_shifted_get_their_own_times(freq, ahead, stride):
     series = make_series(60, freq=freq)
     series[:-ahead:stride].to_netcdf("a.nc")
     series[ahead::stride].to_netcdf("y.nc")
-    train({"inputs": "a.nc:v", "targets": "y.nc:v"}, UNET, steps=1)
+    train({"inputs": "a.nc:v", "targets": "y.nc:v", "align": False}, UNET, steps=1)
     assert np.array_equal(predict_netcdf().time, series.time[ahead::stride])
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -13,10 +14,10 @@ from hpctrain.cli.check_config import check
 from hpctrain.data import ArrayFiles
 from hpctrain.data.arrays import implied_gaps, statistics
 from hpctrain.data.arrays.unit_names import are_same_unit
-from hpctrain.data.fingerprint import find_changed_data, fingerprint_data
+from hpctrain.data.file_hashes import find_rewritten_files, hash_data_files
 from hpctrain.errors import DataError
-from hpctrain.transport.threads import run_threads
-from tests.support.array_files import load_arrays, write_hdf5
+from tests.support.array_files import load_arrays, read_all, write_hdf5
+from tests.support.data_files import load
 from tests.support.field_files import forecast_of, make_series, read_samples, row_numbers, shift
 
 pytestmark = pytest.mark.slow
@@ -39,18 +40,31 @@ def consecutive(*stretches):
         (lambda v: shift(v, "time", np.timedelta64(10, "D")), "2001-01-11 .* 2001-01-01"),
         (lambda v: shift(shift(v, "lon", 45), "lat", 5), "lat = 35.1, .* lat = 30.1,"),
         (lambda v: shift(v, "lat", 5).sortby("lat"), "lat = 35.1, .* lat = 30.1,"),
-        (lambda v: v.assign_attrs(units="degC"), 'in "degC", .* in "K"'),
         (lambda v: v.assign_coords(lat=-v.lat), "lat = -30.1, .* lat = 30.1,"),
     ],
 )
-def test_targets_of_other_times_places_or_units_are_paired_by_position_with_one_warning(
+def test_targets_of_other_times_or_places_are_paired_by_position_only_on_request(
     change, both_values
 ):
     make_series().to_netcdf("x.nc")
     change(make_series()).to_netcdf("y.nc")
+    with pytest.raises(DataError, match=f"{both_values}.* data.align = false"):
+        load_arrays(inputs="x.nc:v", targets="y.nc:v")
+    _, _, warnings = read_samples(inputs="x.nc:v", targets="y.nc:v", align=False)
+    assert re.search(both_values, warnings[0])
+    stored_run = ArrayFiles(inputs="x.nc:v", targets="y.nc:v").for_model("mlp", {})
+    with closing(load(stored_run)) as data:
+        assert np.array_equal(*read_all(data.train))
+        (warning,) = data.warnings
+    assert re.search(both_values, warning)
+
+
+def test_targets_in_another_unit_are_another_variable():
+    make_series().to_netcdf("x.nc")
+    make_series().assign_attrs(units="degC").to_netcdf("y.nc")
     (inputs, targets), _, (warning,) = read_samples(inputs="x.nc:v", targets="y.nc:v")
     assert np.array_equal(inputs, targets)
-    assert re.search(both_values, warning)
+    assert re.search('in "degC", .* in "K"', warning)
 
 
 def test_labeled_channels_and_validation_files_take_the_order_of_training():
@@ -145,7 +159,8 @@ def test_targets_without_coordinates_turn_with_their_input_files():
         np.save(f"y{number}.npy", part)
     assert np.array_equal(*read_samples(inputs="x*.nc:v", targets="y*.npy")[0])
     np.save("all.npy", make_series())
-    assert "all.npy has none" in read_samples(inputs="x*.nc:v", targets="all.npy")[2][0]
+    with pytest.raises(DataError, match="all.npy has none"):
+        load_arrays(inputs="x*.nc:v", targets="all.npy")
 
 
 @pytest.mark.parametrize("form", ["NETCDF4", "NETCDF3_CLASSIC"])
@@ -486,12 +501,12 @@ def test_a_rewritten_zarr_store_is_noticed_but_an_old_fingerprint_is_no_change(z
         options = {"encoding": {"v": {"chunks": (1, 4, 4)}}, "zarr_format": zarr_format}
         series.to_zarr("a.zarr", mode="w", consolidated=False, **options)
         data = load_arrays(**forecast_of("a.zarr:v"))
-        return run_threads(1, lambda comm: fingerprint_data(config, data, comm))[0]
+        return hash_data_files(config, data)
 
     series = make_series()
     before = write(series)
-    old = json.dumps({key: json.loads(before)[key] for key in config.list_arrays()})
-    assert not find_changed_data(config, before, write(series))
-    assert not find_changed_data(config, old, before)
+    old = {key: before[key] for key in config.list_arrays()}
+    assert not find_rewritten_files(config, before, write(series))
+    assert not find_rewritten_files(config, old, before)
     series[7] += 1
-    assert find_changed_data(config, before, write(series))
+    assert find_rewritten_files(config, before, write(series))

@@ -269,9 +269,10 @@ def test_a_resume_keeps_the_stored_statistics():
     train(PLAIN | {"standardize": True}, steps=2)
     before = load_config(Path("run/config.toml")).run.data
     write_hdf5("a.h5", x=normal(30, 2) + 1, y=normal(30) * 2)
-    train(PLAIN | {"standardize": True})
+    accepted = {"changed_after_step": 2}
+    train(PLAIN | {"standardize": True} | accepted)
     assert len(before.mean) == 2
-    assert dict(load_config(Path("run/config.toml")).run.data) == dict(before)
+    assert dict(load_config(Path("run/config.toml")).run.data) == dict(before) | accepted
 
 
 def make_pairs():

@@ -1,4 +1,4 @@
-"""A resume warns of changed data in every built-in format, and not of moved or copied data."""
+"""The hashes of data files notice an edit in every built-in format, but no move or copy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.data import fingerprint
+from hpctrain.data import file_hashes
 from hpctrain.data.config import (
     ArrayFiles,
     CifarBinary,
@@ -24,7 +24,7 @@ from hpctrain.data.config import (
     NamedColumns,
     Text,
 )
-from hpctrain.data.fingerprint import find_changed_data, fingerprint_data
+from hpctrain.data.file_hashes import find_rewritten_files, hash_data_files
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.spec import DataSets
 from hpctrain.runs.metrics.jsonl import read_jsonl
@@ -41,22 +41,20 @@ LARGE = bytes(range(256)) * 8192
 """2 MiB, which are more than a fingerprint reads at the start of a file."""
 
 
-def take(source, data=None) -> str:
-    """Return the fingerprint that two ranks agree on. Only images need their loaded `data`."""
+def take(source, data=None) -> dict:
+    """Return the hashes of the files. Only images need their loaded `data`."""
 
     def on_rank(comm):
         loaded = data or DataSets(None, None, None)
         if data is None and isinstance(source, ImageFolder):
             loaded = stage_data_to_local_disk(source, comm, print).load(comm, 0)
-        return fingerprint_data(source, loaded, comm)
+        return hash_data_files(source, loaded)
 
-    first, second = run_threads(2, on_rank)
-    assert first == second
-    return first
+    return run_threads(1, on_rank)[0]
 
 
-def changes(source, saved: str) -> list[str]:
-    return list(find_changed_data(source, saved, take(source)))
+def changes(source, saved: dict) -> list[str]:
+    return list(find_rewritten_files(source, saved, take(source)))
 
 
 def write_all_formats(root):
@@ -99,7 +97,7 @@ def test_editing_a_file_changes_the_fingerprint_but_copying_does_not(tmp_path, n
     content = (copy / file).read_bytes()
     (copy / file).write_bytes(content[:-1] + bytes([content[-1] ^ 1]))
     assert changes(source, saved) == [key]
-    assert changes(source, "") == []  # a checkpoint without a fingerprint
+    assert changes(source, {}) == []  # a checkpoint without a fingerprint
 
 
 def test_relabeling_an_image_changes_the_fingerprint_but_staging_does_not(tmp_path):
@@ -150,18 +148,18 @@ def test_recompressing_a_file_keeps_the_fingerprint(tmp_path, content, repack):
     assert changes(source, saved) == ["train"]
 
 
-def test_one_rank_reads_a_few_blocks_of_a_large_folder_or_file(tmp_path, monkeypatch):
+def test_a_hash_reads_a_few_blocks_of_a_large_folder_or_file(tmp_path, monkeypatch):
     root = write_all_formats(tmp_path / "data")
     source = IMAGES.model_copy(update={"root": str(root)})
     data = load(source)
     many = replace(data, train=replace(data.train, files=list(data.train.files) * 5000))
     reads = []
 
-    def read_spread_blocks(path, n_blocks, read=fingerprint.read_spread_blocks):
+    def read_spread_blocks(path, n_blocks, read=file_hashes.read_spread_blocks):
         reads.append(len(blocks := read(path, n_blocks)))
         return blocks
 
-    monkeypatch.setattr(fingerprint, "read_spread_blocks", read_spread_blocks)
+    monkeypatch.setattr(file_hashes, "read_spread_blocks", read_spread_blocks)
     take(source, many)
     assert len(reads) == 256
     os.truncate(root / "a.bin", 1 << 26)
@@ -169,7 +167,9 @@ def test_one_rank_reads_a_few_blocks_of_a_large_folder_or_file(tmp_path, monkeyp
     assert sum(reads[256:]) <= 1 << 20
 
 
-def test_changed_data_cause_one_warning_on_resume_that_status_keeps(tmp_path, monkeypatch, capsys):
+def test_accepted_changes_cause_one_warning_on_resume_that_status_keeps(
+    tmp_path, monkeypatch, capsys
+):
     ids = np.random.default_rng(0).integers(1, 50, 4000).astype("<u2")
     file, run = tmp_path / "ids.bin", tmp_path / "run"
     data = {"kind": "text", "train": str(file), "tokens": "uint16", "vocabulary_size": 50}
@@ -181,21 +181,22 @@ def test_changed_data_cause_one_warning_on_resume_that_status_keeps(tmp_path, mo
         options = TrainCommandOptions(out=run, resume="auto")
         run_threads(ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
         notes = [line for line in read_jsonl(run / "metrics.jsonl") if line["kind"] == "note"]
-        return [note["text"] for note in notes if "has changed" in note["text"]]
+        return [note["text"] for note in notes if "changed since" in note["text"]]
 
     ids.tofile(file)
     warnings_after(1)
     os.utime(file, (1e9, 1e9))
     assert warnings_after(2, ranks=1) == []
     ids[::-1].tofile(file)
+    tree["data"]["changed_after_step"] = 2
     assert warnings_after(2, ranks=1) == []  # a complete run changes no file
-    expected = f"data.train: {file} has changed since the checkpoint of step 2."
+    expected = f"the data in {file} have changed since the checkpoint of step 2:"
     assert f"warning: {expected}" in capsys.readouterr().err
     (warning,) = warnings_after(3)
     assert warning.startswith(expected)
     assert warnings_after(4) == [warning]
     assert json.loads((run / "warnings.json").read_text())["warnings"][0]["text"] == warning
-    assert "has changed since the checkpoint" in " ".join(format_status(run).split())
+    assert "have changed since the checkpoint" in " ".join(format_status(run).split())
 
     def write_meanwhile(trainer, train=Trainer.train):
         os.utime(file, (2e9, 2e9))

@@ -1,0 +1,96 @@
+"""Summarizes the values that a user's dataset holds, without running any of its code.
+
+Its items are never read, because they may be random, and reading them may change the dataset.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+import zlib
+from collections.abc import Sequence, Sized
+from dataclasses import replace
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import Subset, TensorDataset
+
+from hpctrain.data.loading.dict_dataset import DictToPairDataset
+from hpctrain.data.loading.validation_split import Rows
+from hpctrain.data.value_summary import MAX_VALUES, Summary, pick_rows, summarize_values
+
+_MAX_LISTED_VALUES = 1 << 20
+"""The longest Python list that is converted to an array."""
+
+
+def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
+    """Return summaries of what the dataset holds for the items `rows`, or {} if it is opaque."""
+    selections: list[Sequence[int]] = []
+    while isinstance(dataset, Subset | DictToPairDataset):
+        if isinstance(dataset, Subset):
+            selections.append(dataset.indices)
+        dataset = dataset.dataset
+    if not isinstance(dataset, Sized):
+        return {}
+    attributes = getattr(dataset, "__dict__", {})
+    if isinstance(dataset, TensorDataset):
+        stored = {f"tensors[{n}]": tensor for n, tensor in enumerate(attributes.get("tensors", ()))}
+    else:
+        stored = {"targets": attributes.get("targets")}
+    summaries = _summarize_orders(attributes, len(dataset))
+    for name, value in stored.items():
+        array = _as_array(value, len(dataset))
+        if array is not None:
+            picked = rows[pick_rows(len(rows), math.prod(array.shape[1:]))]
+            for indices in selections:
+                picked = np.array([int(indices[row]) for row in picked.tolist()])
+            summaries[name] = summarize_values(_to_numpy(array[picked]), len(rows))
+    return summaries
+
+
+def _summarize_orders(attributes: dict[str, Any], n_items: int) -> dict[str, Summary]:
+    """Summarize the small attributes that have a row for each item, to notice another order.
+
+    Other values in them prove nothing, since an attribute may be a cache or hold random numbers.
+    """
+    summaries = {}
+    for name, value in attributes.items():
+        array = _as_array(value, n_items)
+        if array is None or math.prod(array.shape) > MAX_VALUES:
+            continue
+        values = _to_numpy(array)
+        ordered = np.sort(values, axis=None)
+        if np.array_equal(ordered, np.arange(n_items)) and not np.array_equal(ordered, values):
+            return {}  # The items may follow this index, and not the order of the attributes.
+        if len(np.unique(ordered)) < n_items / 2:
+            continue  # Random flags, for example, can be the same ones in another order by chance.
+        content = hashlib.sha256(ordered.tobytes()).hexdigest()[:16]
+        summaries[f"order of {name}"] = replace(summarize_values(values, n_items), only_if=content)
+    return summaries
+
+
+def _as_array(value: Any, n_items: int) -> np.ndarray | Tensor | None:
+    """Return an attribute as numbers with one row for each item, or None if it is no such thing."""
+    if type(value).__name__ == "DataFrame" and hasattr(value, "select_dtypes"):
+        value = value.select_dtypes("number").to_numpy() if value.size <= MAX_VALUES else None
+    if isinstance(value, list) and len(value) == n_items <= _MAX_LISTED_VALUES:
+        if all(isinstance(entry, str | PurePath) for entry in value):
+            # The folder of a file changes when the data are staged.
+            value = [zlib.crc32(os.fsencode(os.path.basename(entry))) for entry in value]
+        if all(isinstance(entry, int | float | np.number) for entry in value):
+            value = np.array(value)
+    if type(value) is Tensor:
+        is_plain = not (value.is_sparse or value.is_sparse_csr or value.is_nested or value.is_meta)
+    else:
+        is_plain = isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
+    return value if is_plain and value.shape[:1] == (n_items,) else None
+
+
+def _to_numpy(array: np.ndarray | Tensor) -> np.ndarray:
+    if not isinstance(array, Tensor):
+        return np.asarray(array)
+    # NumPy has no bfloat16.
+    return (array.double() if array.is_floating_point() else array).numpy(force=True)

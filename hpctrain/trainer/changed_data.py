@@ -1,0 +1,145 @@
+"""Refuses to resume or evaluate a configured run whose data have changed since its checkpoint."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+
+from hpctrain.config.diff import diff_configs
+from hpctrain.config.resume_check import load_checkpoint_config
+from hpctrain.data import config
+from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.file_hashes import find_rewritten_files, has_other_bytes
+from hpctrain.data.fingerprint import Fingerprint, fingerprint_data
+from hpctrain.data.sample_summaries import summarize_names
+from hpctrain.data.shared_memory import run_on_local_rank_zero
+from hpctrain.errors import DataError
+from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
+from hpctrain.runs.data_description import read_data_description
+from hpctrain.trainer.trainer import Trainer
+from hpctrain.trainer.training_context import TrainingContext
+
+_ROUNDING_OF_MEANS = 1e-5
+"""By how many standard deviations a column's mean may change when a table is written anew."""
+
+
+def check_resumed_data(trainer: Trainer, folder: Path) -> list[str]:
+    """Compare the data with those of the restored checkpoint, and return warnings. Collective.
+
+    Raises:
+        DataError: The data certainly differ, and `data.changed_after_step` does not permit that.
+    """
+    warnings: list[str] = run_on_local_rank_zero(
+        trainer.ctx.comm, lambda: {"warnings": _compare_data(trainer, folder)}
+    )["warnings"]
+    return warnings
+
+
+def check_evaluated_data(ctx: TrainingContext, checkpoint: Path, step: int) -> None:
+    """Check that a checkpoint is not evaluated on a new split of its training data. Collective.
+
+    Other validation data are fine, and so are other settings of [data], which ask for other data.
+
+    Raises:
+        DataError: Both the training and the validation samples have changed.
+    """
+    counters = load_checkpoint_scalars(checkpoint)["evaluation"].counters
+    before = Fingerprint.parse(str(counters.get("data", "")))
+    if not before.summaries or _accepts_changes(ctx, step):
+        return
+    saved = load_checkpoint_config(checkpoint, str(counters["settings"]))
+    if saved is None or any(c.key.startswith("data.") for c in diff_configs(saved, ctx.config)):
+        return
+    now = Fingerprint.parse(fingerprint_data(ctx.config.data, ctx.data, ctx.comm))
+    parts = now.find_changed_parts(before)
+    if {"training", "validation"} <= {part.split()[0] for part in parts}:
+        raise DataError(
+            f"{checkpoint}: the data have changed in their {', '.join(parts)}, so validation may "
+            "have samples that were trained on. Restore the earlier data, or add "
+            f"--set data.changed_after_step={step} to evaluate on these"
+        )
+
+
+def _accepts_changes(ctx: TrainingContext, step: int) -> bool:
+    accepted_step = ctx.config.data.changed_after_step
+    return accepted_step is not None and step <= accepted_step
+
+
+def _compare_data(trainer: Trainer, folder: Path) -> list[str]:
+    ctx = trainer.ctx
+    step = ctx.clock.step
+    before = Fingerprint.parse(trainer.checkpoint_data_fingerprint)
+    now = Fingerprint.parse(ctx.data_fingerprint)
+    rewritten = find_rewritten_files(ctx.config.data, before.files, now.files)
+    if before.files and not before.summaries:
+        parts = _find_changes_without_summaries(trainer, folder, before, now)
+    else:
+        parts = now.find_changed_parts(before)
+    if not parts:
+        return [
+            f"data.{key}: {path} was written anew after the checkpoint of step {step:,}. The run "
+            "continues, because it has found no other samples in it"
+            for key, path in rewritten.items()
+        ]
+    files = ", ".join(dict.fromkeys(map(str, rewritten.values())))
+    change = (
+        f"the data{f' in {files}' if files else ''} have changed since the checkpoint of step "
+        f"{step:,}: they differ in their {', '.join(parts)}"
+    )
+    if _accepts_changes(ctx, step):
+        return [f"{change}. The run continues, as data.changed_after_step permits"]
+    raise DataError(
+        f"{folder}: {change}. Restore the earlier data, or start a new run. To continue on these "
+        "data, even if validation then has samples that were trained on, add "
+        f"--set data.changed_after_step={step}"
+    )
+
+
+def _find_changes_without_summaries(
+    trainer: Trainer, folder: Path, before: Fingerprint, now: Fingerprint
+) -> list[str]:
+    """Return what has certainly changed, going by the files' hashes and the run's other records."""
+    ctx = trainer.ctx
+    rewritten = find_rewritten_files(ctx.config.data, before.files, now.files)
+    saved = load_checkpoint_config(folder, trainer.checkpoint_config_toml)
+    if not rewritten or saved is None:
+        return []
+    parts = now.find_changed_parts(_read_names(folder))
+    if "train" in rewritten and _has_other_means(ctx, saved.data):
+        parts.append("training rows")
+    return parts + [
+        f"values of data.{key}"
+        for key in rewritten
+        if _has_one_encoding(saved.data, key) and _has_one_encoding(ctx.config.data, key)
+        if key in before.files and has_other_bytes(before.files[key], now.files[key])
+    ]
+
+
+def _read_names(folder: Path) -> Fingerprint:
+    try:
+        described = read_data_description(folder)
+    except DataError:
+        return Fingerprint()  # the resume writes the damaged file again
+    if described is None:
+        return Fingerprint()
+    return Fingerprint(summaries=summarize_names(described.classes, described.input_columns))
+
+
+def _has_other_means(ctx: TrainingContext, saved: config.Source) -> bool:
+    """Return True if a table's training rows lack the means by which the run standardized them."""
+    current = ctx.resolved_config.data
+    if not (isinstance(saved, config.NamedColumns) and isinstance(current, config.NamedColumns)):
+        return False
+    if not saved.mean or len(saved.mean) != len(current.mean):
+        return False
+    assert isinstance(ctx.data.train, InMemoryArrayDataset)
+    mean_D = current.mean + ctx.data.train.inputs.mean(axis=0, dtype=np.float64) * current.std
+    return bool((np.abs(mean_D - saved.mean) > _ROUNDING_OF_MEANS * np.array(saved.std)).any())
+
+
+def _has_one_encoding(source: config.Source, key: str) -> bool:
+    """Return True if the same samples give the same bytes whenever a key's file is written."""
+    if isinstance(source, config.ArrayFiles):
+        return source.list_arrays().get(key, "").endswith(".npy")
+    return isinstance(source, config.Idx | config.Text)
