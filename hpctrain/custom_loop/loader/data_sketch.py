@@ -21,7 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import IterableDataset
 
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.loader import held_columns
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 

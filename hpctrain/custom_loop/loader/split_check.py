@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from torch.utils.data import DistributedSampler, Subset
 
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.errors import UsageError
 from hpctrain.transport.communicator import Communicator

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch.utils.data import Subset
 
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
 
 _MAX_SAMPLES = 2_000_000

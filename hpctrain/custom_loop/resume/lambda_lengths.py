@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 
 _MAX_DEPTH = 3
 
