@@ -110,7 +110,9 @@ def track(
             `hpctrain run --out` or `hpctrain submit` sets a run folder, the `out` argument is
             ignored. By default, `track` resumes the newest unfinished run in a folder named
             `runs/SCRIPT-NNN`. If there is no unfinished run, `track` creates a new folder. A
-            relative path is resolved against the directory in which the script was started.
+            relative path is resolved against the directory in which the script was started. A
+            script continues only a run that it began with the same arguments, unless the variable
+            HPCTRAIN_CONTINUE names that run.
         every: Time between two checkpoints, such as 600 (seconds) or "10m".
         keep: Number of checkpoints to keep.
         compact: True to save only the mean of the replicas and the sum of the residuals, so

@@ -13,11 +13,13 @@ from pydantic import ValidationError
 from hpctrain.config.loader import load_config, merge_config_layers
 from hpctrain.config.resume_check import find_run_config, is_run_complete
 from hpctrain.config.run_config import Run
+from hpctrain.config.secrets import refuse_withheld_secrets
 from hpctrain.config.toml_write import dict_to_toml
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
 from hpctrain.launch.container_binds import find_binds
 from hpctrain.launch.download_dirs import configured_download_dirs
+from hpctrain.launch.job_experiment import check_named_run, choose_job_name, find_continued_run
 from hpctrain.launch.job_mpi import fit_job_to_mpi
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
@@ -34,6 +36,7 @@ from hpctrain.launch.submit import versioned_file_path
 from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
 from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
 from hpctrain.launch.track_detection import calls_track
+from hpctrain.runs.experiment.matching import CONTINUE_VAR
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -65,10 +68,16 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     request = translate_launcher(request, site)
     seeds = job_spec.parse_seeds(request.seeds)
     runs = expand_search_grid(request.grid, seeds)
+    script = script_name(request.program) if request.program else ""
     name = request.name or _job_name_from_out(request.out) or _default_job_name(request)
+    if not request.name and not request.out:
+        name = choose_job_name(request, name, script)
     out = request.out or Path("runs", name)
+    check_named_run(request, name, out, script)
     configs = _load_run_configs(request, runs, out)
     variables = job_spec.parse_env_assignments(request.env)
+    if continued := find_continued_run(request):  # PBS passes no variable on by itself
+        variables[CONTINUE_VAR] = continued
     container = request.container
     rank_env = site.environment | variables
     binds, bind_warnings = _find_container_mounts(request, runs, out, rank_env)
@@ -174,6 +183,7 @@ def _load_run_configs(
         folder = run.run_folder(out)
         path = request.config or find_run_config(folder)
         loaded = load_config(path, [*request.set, *run.overrides])
+        refuse_withheld_secrets(loaded.run, loaded.source)
         is_run_complete(folder, loaded)  # raises if the folder's run cannot continue like this
         configs.append((str(folder), loaded.run))
     return configs

@@ -17,6 +17,7 @@ from hpctrain.errors import BackendError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.launch import job_monitor, submit_options
 from hpctrain.launch import submit as launch
+from hpctrain.launch.job_experiment import record_submitted_launch
 from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest, iter_option_specs
 from hpctrain.runs import status_text
@@ -184,6 +185,7 @@ def submit(
     if job.container:
         launch.check_job_container_mpi(job, site)
     job = launch.store_job(job, site)
+    record_submitted_launch(submit_request, job)
     script = Path(job.script)
     folder = Path(job.out)
     old_status = read_status(folder)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from shlex import quote
 from typing import Any, TypeVar
@@ -19,6 +19,7 @@ from hpctrain.errors import (
     warn_user,
 )
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
+from hpctrain.runs.experiment.arguments import find_own_arguments
 from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
@@ -87,7 +88,8 @@ def train(
             --set option.
         out: The run folder, like --out.
         resume: Accepts the same values as the --resume option: "auto", "never" or the path of a run
-            folder.
+            folder. A script continues only a run that it began with the same arguments, unless
+            the variable HPCTRAIN_CONTINUE names that run.
         walltime: The time limit, as a number of seconds or as a string such as "30m".
 
     Raises:
@@ -111,6 +113,7 @@ def train(
     options = parse_start_options(
         out=None if out is None else Path(out), resume=resume, walltime=walltime
     )
+    options = replace(options, script_arguments=find_own_arguments())
     return run_training(
         _start_mpi(has_time_limit=bool(loaded.run.watchdog.abort_s)), loaded, options
     )

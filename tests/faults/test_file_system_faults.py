@@ -15,7 +15,7 @@ pytestmark = pytest.mark.release
 SCRIPT = """
 import errno, os, signal, sys, hpctrain, torch
 
-steps, fault = int(sys.argv[1]), sys.argv[2]
+steps, fault = int(sys.argv[1]), os.environ["FAULT"]
 stale = set()
 
 def fail_if_stale(call):
@@ -53,7 +53,7 @@ for step in sync.steps(steps):
 
 def launch(jobs, steps, fault="none"):
     (jobs.folder / "train.py").write_text(SCRIPT)
-    job = jobs.run(2, sys.executable, "train.py", str(steps), fault)
+    job = jobs.run(2, sys.executable, "train.py", str(steps), FAULT=fault)
     return job.wait(), job.text()
 
 

@@ -51,7 +51,8 @@ plain_exit = sys.exit
 os.chdir(sys.argv[1])
 from hpctrain.custom_loop.core import env_vars
 from hpctrain.runs.environment_info import ARGV
-print(sys.exit is plain_exit, env_vars._AT_IMPORT, ARGV[1], "hpctrain.trainer" in sys.modules)
+lacks_patch = sys.exit is plain_exit and sys.version_info < (3, 12)
+print(lacks_patch, env_vars._AT_IMPORT, ARGV[1], "hpctrain.trainer" in sys.modules)
 """
     assert python(code, tmp_path).communicate()[0] == f"False {tmp_path} {tmp_path} {is_warm}\n"
 

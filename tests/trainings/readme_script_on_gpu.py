@@ -1,6 +1,6 @@
 """Runs the README's script on ranks that each see one simulated GPU.
 
-The arguments are the script, the LOCAL_RANK of rank 1, and the step to stop at, or 0.
+The arguments are the script and the LOCAL_RANK of rank 1. STOP_AT is the step to stop at, or 0.
 """
 
 import itertools
@@ -25,12 +25,12 @@ def init_with_gloo(backend):
 
 
 def stop_at_step(*_):
-    if next(steps) == int(stop_step):
+    if next(steps) == int(os.environ["STOP_AT"]):
         signal.raise_signal(signal.SIGUSR1)
 
 
 if __name__ == "__main__":
-    script, second_local_rank, stop_step = sys.argv[1:]
+    script, second_local_rank = sys.argv[1:]
     del sys.argv[1:]
     if os.environ["RANK"] == "1":
         os.environ["LOCAL_RANK"] = second_local_rank

@@ -196,7 +196,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset
 import hpctrain
 
-rank, stop_at, seen = int(os.environ["RANK"]), int(sys.argv[2]), []
+rank, stop_at, seen = int(os.environ["RANK"]), int(os.environ["STOP_AT"]), []
 torch.manual_seed(0)
 net = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Dropout(0.3), nn.Linear(8, 1))
 
@@ -299,8 +299,8 @@ def test_two_ranks_stopped_by_a_signal_resume_bitwise(name, run_ranks, tmp_path)
 
     def start(folder, stop_at=0):
         out = tmp_path / folder
-        command = ("run", "--ddp", "--out", out, tmp_path / "train.py", f"{out}-seen", stop_at)
-        return run_ranks(2, "-m", "hpctrain", *command, env=SCRIPT_ENV)
+        command = ("run", "--ddp", "--out", out, tmp_path / "train.py", f"{out}-seen")
+        return run_ranks(2, "-m", "hpctrain", *command, env=SCRIPT_ENV | {"STOP_AT": str(stop_at)})
 
     reference = start("whole")
     assert reference.returncode == 0, reference.stderr

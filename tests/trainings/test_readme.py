@@ -76,7 +76,8 @@ def run_with_gpu(run_ranks):
         local_rank = compute_torchrun_env_vars(ranks)[1]["LOCAL_RANK"]
         wrapper = [sys.executable, "-m", "tests.trainings.readme_script_on_gpu"]
         launch = ["-m", "hpctrain", "run", "--ddp", "--out", out]
-        return run_ranks(2, *launch, *wrapper, SCRIPT, local_rank, stop_step, cwd=ROOT)
+        env = {"STOP_AT": str(stop_step)}
+        return run_ranks(2, *launch, *wrapper, SCRIPT, local_rank, cwd=ROOT, env=env)
 
     return run
 

@@ -9,7 +9,7 @@ import pytest
 from hpctrain.errors import EXIT_STOPPED
 
 SCRIPT = """
-import os, random, signal, sys
+import os, random, signal
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -51,7 +51,7 @@ for epoch in track.epochs(3):
         seen.append((epoch, x.sum().item(), loss.item()))
         with open(f"{os.environ['SEEN']}.{dist.get_rank()}", "a") as file:
             print(*seen[-1], file=file)
-        if len(seen) == int(sys.argv[1]) and dist.get_rank() == 1:
+        if len(seen) == int(os.environ["STOP_AT"]) and dist.get_rank() == 1:
             os.kill(os.getpid(), signal.SIGUSR1)
     schedule.step()
 track.join()
@@ -67,8 +67,8 @@ def test_a_tracked_ddp_script_resumes_bitwise(run_ranks, tmp_path):
     def start(name, stop_at):
         folder = tmp_path / name
         return run_ranks(
-            2, "-m", "hpctrain", "run", "--ddp", "--out", folder, tmp_path / "train.py", stop_at,
-            env={"SEEN": str(tmp_path / f"{name}-seen")},
+            2, "-m", "hpctrain", "run", "--ddp", "--out", folder, tmp_path / "train.py",
+            env={"SEEN": str(tmp_path / f"{name}-seen"), "STOP_AT": str(stop_at)},
         )  # fmt: skip
 
     assert start("whole", 0).returncode == 0

@@ -10,9 +10,8 @@ from typing import Any
 
 from hpctrain.custom_loop.resume.script_completion import has_script_finished
 from hpctrain.errors import warn_user
-from hpctrain.runs.environment_info import ARGV
+from hpctrain.runs.lock.open_run import LockedRunFolder
 from hpctrain.runs.nested_runs import is_training_complete
-from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import read_status
 from hpctrain.transport.communicator import Communicator
@@ -21,26 +20,23 @@ from hpctrain.transport.communicator import Communicator
 class Relaunch:
     """Compares this launch with the one that completed the run, if any. Collective to create.
 
-    Arguments may hold passwords. They are therefore kept only in env.json, which only its owner can
-    read, and the warning does not quote them.
-
     Args:
         comm: The communicator of the training ranks.
-        folder: The run folder, before this job has replaced its status.json and env.json.
+        run: The run, before this job has replaced its status.json and env.json.
         step: The step at which this job begins.
     """
 
-    def __init__(self, comm: Communicator, folder: RunFolder, step: int) -> None:
-        self._folder = folder
+    def __init__(self, comm: Communicator, run: LockedRunFolder, step: int) -> None:
+        self._folder = run.folder
         self._step = step
-        self.facts: dict[str, Any] = {}
+        self.facts: dict[str, Any] = {"launch": run.launch}
         """Rank 0's entries of env.json, with which later launches compare themselves."""
         found: dict[str, bool] = comm.broadcast_json(self._inspect() if comm.rank == 0 else None)
         self.was_complete = found.get("complete", False)
         """True if an earlier job has completed this training."""
         self._had_script_finished = found.get("finished", False)
         """True if an earlier job has also completed the script's later trainings."""
-        self._has_new_arguments = found.get("new_arguments", False)
+        self._has_new_arguments = self.was_complete and run.has_other_arguments
         self._is_script_edited = found.get("edited", False)
 
     def _inspect(self) -> dict[str, bool]:
@@ -49,12 +45,10 @@ class Relaunch:
         status = read_status(self._folder.path)
         if status is None or not is_training_complete(self._folder.path, status):
             return {}
-        command, checksum = _read_command_and_checksum(self._folder, self._step)
-        self.facts["completed_by"] = {"command": command, "step": self._step}
+        checksum = read_json_object(self._folder.env_json_path).get("script_checksum")
         return {
             "complete": True,
             "finished": has_script_finished(self._folder.path),
-            "new_arguments": bool(command and command[1:] != list(ARGV[1:])),
             "edited": checksum not in (None, script_checksum()),
         }
 
@@ -74,8 +68,8 @@ class Relaunch:
         if step == self._step and self._has_new_arguments:
             warn_user(
                 f"warning: nothing was trained, because {self._folder.path} holds a complete run, "
-                'which had other arguments (see "completed_by" in its env.json). To train with the '
-                "new arguments, give another folder: track(out=...) or hpctrain run --out"
+                "which these arguments do not make longer. To train anew with them, give another "
+                "folder: track(out=...) or hpctrain run --out"
             )
 
 
@@ -86,16 +80,3 @@ def script_checksum() -> int | None:
         return zlib.crc32(Path(sys.modules["__main__"].__file__ or "").read_bytes())
     except (OSError, AttributeError):
         return None
-
-
-def _read_command_and_checksum(folder: RunFolder, step: int) -> tuple[list[str] | None, int | None]:
-    """Return the last command that trained and the last script's checksum; None if unknown."""
-    environment = read_json_object(folder.env_json_path)
-    try:
-        earlier = environment.get("completed_by", {})
-        # A relaunch that trained nothing has kept the earlier command under "completed_by".
-        last_training = earlier if earlier.get("step") == step else environment
-        command = last_training["command"]
-        return list(command), environment.get("script_checksum")
-    except (KeyError, TypeError, AttributeError):
-        return None, None

@@ -139,9 +139,9 @@ class ResumeManager:
             self.checkpoints = LoopCheckpoints(
                 self._comm, self._run_manager, state, setup, rng, self.position, components
             )
-            self.checkpoints.resume(keeper.kept)
+            self.checkpoints.resume(keeper.kept, is_restart=lock.run.is_restart)
             keeper.release()
-            self._relaunch = Relaunch(self._comm, lock.run.folder, self.position.step)
+            self._relaunch = Relaunch(self._comm, lock.run, self.position.step)
             state.rescaler.may_be_extended |= self._relaunch.may_extend_run
             self._start_logging(lock, state)
             self._watch_script(state)

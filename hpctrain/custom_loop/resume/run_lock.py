@@ -12,6 +12,9 @@ from hpctrain.compat.run_location import find_legacy_run_dir
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
+from hpctrain.runs.experiment.arguments import find_own_arguments
+from hpctrain.runs.experiment.launch_record import describe_launch
+from hpctrain.runs.experiment.stamped_folder import find_run_of_earlier_attempt
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR
 from hpctrain.runs.nested_runs import choose_training_folder
@@ -40,7 +43,8 @@ class RunDirectoryLock:
         exit_stack: Releases the lock when closed.
 
     Raises:
-        UsageError: Another job, or an earlier training of this script, uses the directory.
+        UsageError: Another job, or an earlier training of this script, uses the directory, or it
+            holds a run with other arguments.
     """
 
     def __init__(
@@ -69,8 +73,11 @@ class RunDirectoryLock:
         name = make_run_name(self.script_name, start / RUNS_DIR)
         requested = launcher_out or script_out
         folder = None if requested is None else start / os.path.expanduser(requested)
+        launch = describe_launch(find_own_arguments())
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
             folder = find_legacy_run_dir(name, folder, start) or folder
+            if folder and not launcher_out:
+                folder = find_run_of_earlier_attempt(folder, launch) or folder
             if launcher_out and folder and not interactive:
                 outs = [given or "" for given in earlier]
                 first = outs[0] if outs else None
@@ -79,7 +86,7 @@ class RunDirectoryLock:
         if folder is not None:
             folder = relative_to_cwd(folder)
         runs_dir = relative_to_cwd(start / RUNS_DIR)
-        locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper)
+        locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper, launch)
         self.run = self.exit_stack.enter_context(locked_run)
         self._n_earlier = len(used)
         used.append((launcher_out, script_out))

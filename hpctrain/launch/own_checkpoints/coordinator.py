@@ -23,6 +23,7 @@ from hpctrain.launch.own_checkpoints.integrity import QUIET_S
 from hpctrain.launch.own_checkpoints.links import connect_ranks
 from hpctrain.launch.own_checkpoints.listing import Checkpoint
 from hpctrain.launch.own_checkpoints.options import JOB_STOP, OwnCheckpoints
+from hpctrain.launch.own_checkpoints.ownership import check_checkpoint_owner
 from hpctrain.launch.own_checkpoints.parent import (
     CLEAN_EXIT,
     POLL_S,
@@ -37,6 +38,12 @@ from hpctrain.launch.own_checkpoints.resume import prepare_resume
 from hpctrain.launch.own_checkpoints.watcher import SaveWatcher
 from hpctrain.runs.account.attempt_times import AttemptTimes
 from hpctrain.runs.account.job_records import find_submission_time_s
+from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment.launch_record import (
+    describe_launch,
+    list_program_arguments,
+    read_launch,
+)
 from hpctrain.runs.lock.lease import FolderLockLostError, RunFolderLock, acquire_folder_lock
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.node_hours import NodeHourMeter, current_job_node_usage
@@ -135,6 +142,12 @@ class SupervisedAttempt:
                 f"{folder.path}: holds a run with hpctrain's checkpoints; leave out --checkpoints, "
                 "or give another --out"
             )
+        launch = describe_launch(list_program_arguments(self.argv))
+        requested = matching.find_requested_run()
+        if status and status.own_checkpoint:
+            matching.check_same_experiment(launch, read_launch(folder.path), folder.path, requested)
+        else:
+            check_checkpoint_owner(launch, self.options.pattern, folder.path, requested)
         lease = acquire_folder_lock(folder.path, errors.warn_user)
         stack.callback(lease.release)
         folder.attempt = lease.number
@@ -144,7 +157,7 @@ class SupervisedAttempt:
         log_file = folder.rank_log_path(0)
         size = times.untracked_ranks
         stack.enter_context(log_to_file(log_file, rank=0, size=size, attempt=folder.attempt))
-        folder.write_startup_files(None, {"command": sys.argv})
+        folder.write_startup_files(None, {"command": sys.argv, "launch": launch.model_dump()})
         log.info("the program's own output is in the job's log")
         usage = current_job_node_usage(times.began_s, times.nodes)
         meter = NodeHourMeter(folder.path, usage, lambda: replace(times, progress_s=time.time()))

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import re
 import shlex
-from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.errors import HpctrainError, UsageError, warn_user
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.launch.job_spec import BatchJob
 from hpctrain.launch.own_checkpoints.options import PLACEHOLDER, TOTAL_ATTEMPTS_FACTOR
+from hpctrain.launch.own_checkpoints.ownership import (
+    check_checkpoint_owner,
+    list_owners,
+    read_last_checkpoint,
+)
 from hpctrain.launch.own_checkpoints.process_tree import SHELLS
 from hpctrain.launch.own_checkpoints.record import read_record
 from hpctrain.launch.own_checkpoints.recording import complete_record
 from hpctrain.launch.own_checkpoints.resume import describe_loss, find_rival
 from hpctrain.launch.own_checkpoints.selection import choose_checkpoint
-from hpctrain.runs.status import read_status
+from hpctrain.runs.experiment.launch_record import describe_launch, list_program_arguments
+from hpctrain.runs.experiment.matching import CONTINUE_VAR, find_requested_run
 
 _EXAMPLE = "--resume-args '--resume {checkpoint}'"
 # With a dollar sign, a name in braces is a variable of a shell or of Hydra.
@@ -39,7 +44,8 @@ def review_submission(job: BatchJob) -> list[str]:
     """Print where the job resumes and when it ends, and return warnings.
 
     Raises:
-        UsageError: The checkpoint's path would not reach the program.
+        UsageError: The checkpoint's path would not reach the program, or the checkpoint is
+            another experiment's.
     """
     own = job.own_checkpoints
     if own is None:
@@ -57,6 +63,10 @@ def review_submission(job: BatchJob) -> list[str]:
         "time limit of the program's own"
     )
     try:
+        if not read_last_checkpoint(Path(job.out)):
+            launch = describe_launch(list_program_arguments(job.user_argv))
+            requested = find_requested_run(value=job.environment.get(CONTINUE_VAR, ""))
+            check_checkpoint_owner(launch, own.pattern, Path(job.out), requested)
         return _review_checkpoints(own.pattern, Path(job.out))
     except OSError as error:  # the compute nodes may still be able to read the checkpoints
         return [f"--checkpoints {own.pattern} cannot be checked here: {error}"]
@@ -130,7 +140,7 @@ def _gets_resume_args(text: str, arguments: list[str], resume_args: tuple[str, .
 
 def _review_checkpoints(pattern: str, run: Path) -> list[str]:
     record = read_record(run)
-    record.resumed = record.resumed or _read_last_checkpoint(run)
+    record.resumed = record.resumed or read_last_checkpoint(run)
     complete_record(record, pattern, run)
     choice = choose_checkpoint(record)
     warnings = [f"{r.candidate.match.path} seems torn ({r.reason})" for r in choice.rejections]
@@ -141,18 +151,10 @@ def _review_checkpoints(pattern: str, run: Path) -> list[str]:
     path = choice.newest.match.path
     warn_user(f"the run will resume from {path}")
     advice = "For a new experiment, give the program and --checkpoints another folder"
-    others = [other for other in run.parent.glob("*") if other != run]
-    if owners := [str(other) for other in others if _read_last_checkpoint(other) == path]:
-        warnings.append(f"{path} is the checkpoint of another run, {min(owners)}. {advice}")
+    if owners := list_owners(path, run):
+        warnings.append(f"{path} is the checkpoint of another run, {owners[0]}. {advice}")
     elif not choice.newest.entry.attempt:
         warnings.append(f"{path} exists already, and {run} did not write it. {advice}")
     if rival := find_rival(choice.newest, choice, record):
         warnings.append(f"{rival}. If that is wrong, narrow --checkpoints or give a new --name")
     return warnings
-
-
-def _read_last_checkpoint(run: Path) -> str:
-    with suppress(HpctrainError, OSError):  # the path may be no run folder, or another user's
-        if status := read_status(run):
-            return status.own_checkpoint or ""
-    return ""

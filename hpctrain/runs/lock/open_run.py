@@ -7,15 +7,17 @@ import re
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from hpctrain import errors
 from hpctrain.errors import warn_user
 from hpctrain.host.launcher_env import STOP_SIGNAL_ENV
 from hpctrain.runs.checkpoint import manifest
+from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment.launch_record import Launch, read_launch
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.runs.lock import lease as leases
@@ -23,6 +25,7 @@ from hpctrain.runs.lock.lease import DEFAULT_TIMING, LEASES_DIR, RunFolderLock, 
 from hpctrain.runs.lock.select_run_folder import (
     RUNS_DIR,
     SelectedRunFolder,
+    compile_numbered_name,
     select_run_folder,
     warn_if_purged,
 )
@@ -53,6 +56,12 @@ class LockedRunFolder:
     checkpoint: manifest.VerifiedCheckpoint | None
     check_lease: Callable[[], None] = lambda: None
     """`RunFolderLock.raise_if_lost` on rank 0, and a no-op on other ranks."""
+    launch: dict[str, Any] = field(default_factory=dict)
+    """The entry "launch" for env.json, on rank 0."""
+    has_other_arguments: bool = False
+    """True if the run is continued although its last launch had other arguments."""
+    is_restart: bool = False
+    """True if the submission that has last opened the run has also started this job."""
 
     def check_writable(self) -> None:
         """Check that this job still holds the lock on the run folder. Local.
@@ -74,6 +83,7 @@ def open_and_lock_run_folder(
     comm: Communicator,
     base: Path = RUNS_DIR,
     keeper: TensorKeeper | None = None,
+    launch: Launch | None = None,
 ) -> Iterator[LockedRunFolder]:
     """Lock the run folder, find its newest valid checkpoint and open the log files. Collective.
 
@@ -88,10 +98,12 @@ def open_and_lock_run_folder(
         comm: The world communicator.
         base: The folder in which runs without `out` are numbered.
         keeper: Keeps the tensors that this rank verifies.
+        launch: What this launch trains. It resumes no run of another experiment.
 
     Raises:
         RunLockedError: A running job holds the folder.
-        UsageError: The folder does not match --resume, or the run was stopped meanwhile.
+        UsageError: The folder does not match --resume or `launch`, or the run was stopped
+            meanwhile.
         NewerFormatError: A newer hpctrain wrote the folder.
         WriteError: The folder cannot be written.
         DataError: The folder has checkpoints, but none of them is valid.
@@ -101,11 +113,18 @@ def open_and_lock_run_folder(
             "--checkpoints is for programs that write their own checkpoints, but "
             "hpctrain saves and resumes this script: leave out --checkpoints"
         )
+    launch = launch or Launch()
     with ExitStack() as stack:
         checkpoint = lease = None
         if comm.rank == 0:
             with sharing_errors(comm), _explaining_os_errors(out or base):
-                choice, lease = _select_and_lock_folder(name, out, resume, base)
+                requested = None if resume == "never" else matching.find_requested_run(base.parent)
+                is_unnamed = out is None and resume == "auto"
+                if requested and is_unnamed and not matching.is_continued(requested):
+                    names = compile_numbered_name(name)
+                    matching.check_requested_run_is_among(requested, base, names)
+                    out = base / requested.name
+                choice, lease = _select_and_lock_folder(name, out, resume, base, launch, requested)
                 stack.callback(_unlock_and_remove_if_unused, lease)
                 check_run_format_versions(choice.folder.path)
                 warn_if_purged(choice.folder.path)
@@ -115,17 +134,23 @@ def open_and_lock_run_folder(
                 if choice.resumes:
                     check = partial(verify_on_all_ranks, comm, keeper=keeper)
                     checkpoint = manifest.find_latest_checkpoint(choice.folder.checkpoints, check)
-            payload = str(choice.folder.path), choice.folder.attempt, choice.note
+            path = choice.folder.path
+            earlier = read_launch(path)
+            is_other = choice.resumes and matching.count_differences(launch, earlier, path) > 0
+            is_restart = launch.job.is_restart_of(earlier.job)
+            payload = str(path), choice.folder.attempt, choice.note, is_other, is_restart
             answer = comm.broadcast_json(payload)
         else:
             answer = verify_until_answer(comm, keeper)
         if isinstance(answer, dict):  # rank 0 has sent its error, in `sharing_errors`
             raise _SHARED_ERRORS[answer["error"]](answer["message"])
-        path, attempt, note = answer
-        folder = RunFolder(Path(path).absolute(), attempt)
+        location, attempt, note, is_other, is_restart = answer
+        folder = RunFolder(Path(location).absolute(), attempt)
         run = LockedRunFolder(folder, note, _broadcast_checkpoint_info(checkpoint, comm))
+        run = replace(run, has_other_arguments=is_other, is_restart=is_restart)
         if lease:
-            run = replace(run, check_lease=lease.raise_if_lost)
+            entry = launch.complete_with(earlier) if checkpoint else launch
+            run = replace(run, check_lease=lease.raise_if_lost, launch=entry.model_dump())
         log_file = folder.rank_log_path(comm.rank)
         stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
         yield run
@@ -198,7 +223,7 @@ def find_enclosing_run_folder(path: Path) -> Path | None:
 
 @warn_if_slow("locking the run folder")
 def _select_and_lock_folder(
-    name: str, out: Path | None, resume: str, base: Path
+    name: str, out: Path | None, resume: str, base: Path, launch: Launch, requested: Path | None
 ) -> tuple[SelectedRunFolder, RunFolderLock]:
     """Choose the output folder for this launch and lock it against other jobs. Local, rank 0.
 
@@ -210,8 +235,10 @@ def _select_and_lock_folder(
     timing = replace(DEFAULT_TIMING, wait_s=wait_s, on_poll=mark_deliberate_wait)
     busy: list[Path] = []
     while True:
-        choice = select_run_folder(name, out, resume, base, busy)
+        choice = select_run_folder(name, out, resume, base, busy, launch)
         path = choice.folder.path
+        if choice.resumes:  # a launch that will be refused must not wait for the lock, or take it
+            matching.check_same_experiment(launch, read_launch(path), path, requested)
         try:
             lease = leases.acquire_folder_lock(path.absolute(), warn_user, timing=timing)
         except RunLockedError:
@@ -223,6 +250,8 @@ def _select_and_lock_folder(
             _settle_withheld_checkpoint(lease)
             if out is not None or choice.resumes:
                 choice = select_run_folder(name, path, resume)
+            if choice.resumes:
+                matching.check_same_experiment(launch, read_launch(path), path, requested)
             # A stop request that is already there was meant for an earlier attempt.
             choice.folder.stop_request_file.unlink(missing_ok=True)
         except BaseException:

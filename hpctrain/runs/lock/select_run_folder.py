@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +13,8 @@ from stat import S_ISDIR
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import file_mode
+from hpctrain.runs.experiment.launch_record import Launch
+from hpctrain.runs.experiment.matching import choose_own_run
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
@@ -34,7 +36,12 @@ class SelectedRunFolder:
 
 
 def select_run_folder(
-    name: str, out: Path | None, resume: str, base: Path = RUNS_DIR, busy: Collection[Path] = ()
+    name: str,
+    out: Path | None,
+    resume: str,
+    base: Path = RUNS_DIR,
+    busy: Collection[Path] = (),
+    launch: Launch | None = None,
 ) -> SelectedRunFolder:
     """Select the run folder from `--out` and `--resume`, and create it if needed. Rank 0 only.
 
@@ -50,6 +57,7 @@ def select_run_folder(
             folder to resume.
         base: The parent of the numbered folders.
         busy: Folders that running jobs hold; "auto" skips them.
+        launch: Without `out`, "auto" resumes only a run of this launch's experiment.
 
     Raises:
         UsageError: The folder does not match `resume`, or a run of a release without leases is
@@ -60,14 +68,16 @@ def select_run_folder(
     if resume not in ("auto", "never"):
         return _select_folder_to_resume(Path(resume), out)
     if out is None:
-        old = find_resumable_run(name, base, busy) if resume == "auto" else None
+        earlier = [path for _, path in _list_numbered_runs(name, base)]
+        resumable = list_resumable_runs(earlier, busy) if resume == "auto" else []
+        old = choose_own_run(launch or Launch(), earlier, resumable)
         if old is not None:
             return _select_for_next_launch(old, resumes=True, note=f"continues {old}")
-        earlier = _list_numbered_runs(name, base)
         if resume == "auto" and earlier:
-            warn_if_purged(earlier[0][1])
+            warn_if_purged(earlier[0])
         new = _create_numbered_folder(name, base)
-        hint = f"; nothing unfinished to continue in {base}" if resume == "auto" else ""
+        has_searched_in_vain = resume == "auto" and not resumable
+        hint = f"; nothing unfinished to continue in {base}" if has_searched_in_vain else ""
         return SelectedRunFolder(RunFolder(new), resumes=False, note=f"new run {new}{hint}")
     try:
         mode = file_mode(out)
@@ -182,28 +192,36 @@ def _is_running_without_lock(status: RunStatus) -> bool:
     return status.format is None and bool(is_running(status))
 
 
+def compile_numbered_name(name: str) -> re.Pattern[str]:
+    """Return the pattern of `name-NNN`, whose group is the number."""
+    return re.compile(re.escape(name) + r"-(\d{3,})")
+
+
 def _list_numbered_runs(name: str, base: Path) -> list[tuple[int, Path]]:
     """Return the number and path of every `base/name-NNN` folder, highest number first."""
-    pattern = re.compile(re.escape(name) + r"-(\d{3,})")
+    pattern = compile_numbered_name(name)
     paths = base.iterdir() if S_ISDIR(file_mode(base)) else ()
     matches = [(pattern.fullmatch(path.name), path) for path in paths]
     return sorted(((int(match[1]), path) for match, path in matches if match), reverse=True)
 
 
-def find_resumable_run(name: str, base: Path, busy: Collection[Path] = ()) -> Path | None:
-    """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint.
+def find_resumable_run(name: str, base: Path) -> Path | None:
+    """Return the newest `base/name-NNN` folder of an unfinished run with a checkpoint, or None."""
+    runs = [path for _, path in _list_numbered_runs(name, base)]
+    return next(iter(list_resumable_runs(runs, busy=())), None)
 
-    Folders in `busy`, which other jobs are using, are skipped, and so are a colleague's private
-    ones. Returns None if there is none.
-    """
-    for _, path in _list_numbered_runs(name, base):
+
+def list_resumable_runs(runs: Sequence[Path], busy: Collection[Path]) -> list[Path]:
+    """Return the unfinished runs with a checkpoint, except busy and a colleague's private ones."""
+    resumable = []
+    for path in runs:
         with suppress(PermissionError):
             if path in busy or not has_checkpoint(path):
                 continue
             status = read_status(path)
             if not (status and (status.state == "complete" or _is_running_without_lock(status))):
-                return path
-    return None
+                resumable.append(path)
+    return resumable
 
 
 def _create_numbered_folder(name: str, base: Path) -> Path:

@@ -10,10 +10,9 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.custom_loop.resume import relaunch
+from hpctrain.custom_loop.resume import run_lock
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense
-from hpctrain.runs import environment_info
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.runs.status_text import format_status
 from hpctrain.sync import Average, OrthoLoCo
@@ -82,17 +81,20 @@ def test_only_a_real_change_of_optimizer_settings_causes_a_warning(tmp_path, mom
 def test_new_arguments_for_a_complete_run_cause_a_warning_that_leaks_no_secret(
     tmp_path, monkeypatch, capsys
 ):
-    def warns(token, epochs=2):
-        for module in (environment_info, relaunch):
-            monkeypatch.setattr(module, "ARGV", ("train.py", "--token", token))
+    monkeypatch.setenv("HPCTRAIN_CONTINUE", str(tmp_path))
+
+    def warns(token, lr, epochs=2):
+        monkeypatch.setattr(run_lock, "find_own_arguments", lambda: ["--token", token, lr])
         job(tmp_path, lambda track: track.epochs(epochs))
         printed = capsys.readouterr().err
         assert token not in printed
         return "nothing was trained" in printed
 
-    assert [warns(f"secret{n}") for n in (1, 2, 2, 1)] == [False, True, True, False]
-    assert not warns("secret3", epochs=3)  # the run was extended
-    assert not warns("secret3", epochs=3)
+    assert not warns("secret1", "0.1")
+    assert not warns("secret2", "0.1")
+    assert warns("secret2", "0.2")
+    assert not warns("secret3", "0.3", epochs=3)  # the run was extended
+    assert not warns("secret3", "0.3", epochs=3)
     for file in tmp_path.rglob("*"):
         if file.is_file() and file.stat().st_mode & 0o044:
             assert b"secret" not in file.read_bytes(), file

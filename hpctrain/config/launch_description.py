@@ -1,0 +1,30 @@
+"""Describes the launch of a configuration, so that it continues no other experiment's run."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import RESULT_AFFECTING_SECTIONS
+from hpctrain.config.secrets import redact_config
+from hpctrain.runs.experiment.launch_record import Launch, describe_launch
+
+
+def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | None) -> Launch:
+    """Describe a launch by its configuration, and by its script's arguments if it has a script."""
+    sections = redact_config(loaded.run.model_dump(include=RESULT_AFFECTING_SECTIONS))
+    text = json.dumps(sections, default=str)
+    checksum = hashlib.sha256(text.encode()).hexdigest()[:16]
+    entries = {"config_file": _find_user_file(loaded.source), "settings": checksum}
+    return describe_launch(arguments).model_copy(update=entries)
+
+
+def _find_user_file(source: str) -> str:
+    """Return a configuration file's real path; "" for no file, or for a run's or a job's copy."""
+    path = Path(source)
+    if not path.is_file() or path.parent.suffix == ".job" or path.with_name("env.json").exists():
+        return ""
+    return str(path.resolve())

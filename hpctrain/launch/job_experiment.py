@@ -1,0 +1,140 @@
+"""Gives each submitted experiment its own run folder, and refuses that of another experiment.
+
+A job may wait for days before it opens its run, so the job's folder records what was submitted.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from pydantic import ValidationError
+
+from hpctrain.config.launch_description import describe_configured_launch
+from hpctrain.config.loader import load_config
+from hpctrain.errors import ConfigError, warn_user
+from hpctrain.launch.job_spec import BatchJob, parse_env_assignments
+from hpctrain.launch.submit_options import SubmitRequest
+from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, write_atomic
+from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment.arguments import find_script_arguments
+from hpctrain.runs.experiment.job_identity import JobIdentity
+from hpctrain.runs.experiment.launch_record import (
+    Launch,
+    describe_launch,
+    list_program_arguments,
+    read_launch,
+)
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR, has_checkpoint
+from hpctrain.runs.run_folder import RunFolder, make_write_error
+from hpctrain.runs.size_limited_read import read_json_object
+from hpctrain.runs.status import read_status
+
+_LAUNCHES_FILE = "launches.json"
+"""In a job's folder, the latest submission for each run folder."""
+
+
+def find_continued_run(request: SubmitRequest) -> str:
+    """Return the value of `CONTINUE_VAR` from --env or from the submitting shell; "" if unset."""
+    return {**os.environ, **parse_env_assignments(request.env)}.get(matching.CONTINUE_VAR, "")
+
+
+def choose_job_name(request: SubmitRequest, default: str, script: str) -> str:
+    """Return the name of a job that has none: `default`, or `default-2` for a second experiment.
+
+    Args:
+        request: The submission, which gives neither a name nor a run folder.
+        default: The name that follows from its script or its configuration.
+        script: The name of its script, or "".
+
+    Raises:
+        UsageError: The run that the user wants to continue is not one of this name.
+    """
+    pattern = re.compile(rf"{re.escape(default)}(-\d+)?")
+    if requested := matching.find_requested_run(value=find_continued_run(request)):
+        matching.check_requested_run_is_among(requested, RUNS_DIR, pattern)
+        return requested.name
+    taken = {path.name.removesuffix(".job") for path in RUNS_DIR.glob(f"{default}*")}
+    # Numbers with leading zeros belong to runs that were launched without a job.
+    numbered = {name for name in taken if re.fullmatch(rf"{re.escape(default)}-[1-9]\d*", name)}
+    launch = _describe_request(request, request.program)
+    passed_over: dict[str, Launch] = {}
+    for name in (default, *sorted(numbered)):
+        known = _list_known_launches(request, name, RUNS_DIR / name, script)
+        is_own = any(not matching.count_differences(launch, earlier) for earlier in known)
+        if is_own:
+            return name
+        if known:
+            passed_over[name] = known[0]
+    if default not in passed_over:
+        return default
+    matching.report_passed_over({RUNS_DIR / name: each for name, each in passed_over.items()})
+    names = (f"{default}-{number}" for number in range(2, len(taken) + 3))
+    name = next(name for name in names if name not in taken)
+    warn_user(f"this job gets its own run, {RUNS_DIR / name}")
+    return name
+
+
+def check_named_run(request: SubmitRequest, name: str, out: Path, script: str) -> None:
+    """Refuse a run folder whose checkpoints belong to another experiment.
+
+    Raises:
+        UsageError: The job would be refused when it starts.
+    """
+    known = _list_known_launches(request, name, out, script)
+    if not known or not _has_trained(out):
+        return
+    launch = _describe_request(request, request.program)
+    closest = min(known, key=lambda earlier: matching.count_differences(launch, earlier, out))
+    requested = matching.find_requested_run(value=find_continued_run(request))
+    matching.check_same_experiment(launch, closest, out, requested)
+
+
+def record_submitted_launch(request: SubmitRequest, job: BatchJob) -> None:
+    """Note in a stored job's folder which experiment its run folder is for.
+
+    Raises:
+        WriteError: The folder cannot be written.
+    """
+    path = Path(job.folder, _LAUNCHES_FILE)
+    launches = read_json_object(path)
+    launches[str(Path(job.out))] = _describe_request(request, job.user_argv).model_dump()
+    try:
+        write_atomic(path, json.dumps(launches, indent=1).encode(), PRIVATE_MODE)
+    except OSError as error:
+        raise make_write_error(path, error) from None
+
+
+def _describe_request(request: SubmitRequest, program: tuple[str, ...]) -> Launch:
+    if program:
+        launch = describe_launch(list_program_arguments(program))
+    else:
+        launch = Launch()
+        with suppress(ConfigError):  # it may need a grid's values, and is validated with them
+            launch = describe_configured_launch(load_config(request.config, request.set), None)
+    return launch.model_copy(update={"job": JobIdentity()})  # a job may submit another one
+
+
+def _list_known_launches(request: SubmitRequest, name: str, out: Path, script: str) -> list[Launch]:
+    """Return what was last submitted for a run folder and last launched in it, where known."""
+    known = []
+    submitted = read_json_object(RUNS_DIR / f"{name}.job" / _LAUNCHES_FILE).get(str(out))
+    with suppress(ValidationError):  # it is missing or damaged
+        known.append(Launch.model_validate(submitted))
+    # A wrapper may give the training script other arguments than it has got itself.
+    command = read_json_object(RunFolder(out).env_json_path).get("command")
+    stems = {Path(str(word)).stem for word in command} if isinstance(command, list) else set()
+    is_python = find_script_arguments(request.program) is not None
+    is_direct = request.checkpoints or (is_python and script.rpartition(".")[2] in stems)
+    launched = read_launch(out)
+    if launched.config_file or (is_direct and launched.arguments is not None):
+        known.append(launched)
+    return known
+
+
+def _has_trained(run: Path) -> bool:
+    status = read_status(run)
+    return has_checkpoint(run) or bool(status and status.own_checkpoint)

@@ -1,0 +1,71 @@
+"""`hpctrain submit` gives each experiment its own run, and refuses another experiment's."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from hpctrain.errors import UsageError
+from hpctrain.launch import job_experiment
+from hpctrain.launch.job_request import build_job_from_request
+from hpctrain.launch.submit import store_job
+from hpctrain.launch.submit_options import SubmitRequest
+from hpctrain.runs.experiment import matching
+from hpctrain.runs.run_folder import RunFolder
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("hpctrain.launch.job_request.fit_job_to_mpi", lambda *pair, **_: pair)
+    monkeypatch.setattr(matching, "_continued_runs", set())
+
+
+def submit(program="", **options):
+    request = SubmitRequest(
+        program=tuple(program.split()), scheduler="pbs", freeze=False, **options
+    )
+    site, job = build_job_from_request(request)
+    job_experiment.record_submitted_launch(request, store_job(job, site))
+    return job
+
+
+@pytest.mark.parametrize("program", ["python train.py", "bash train.sh", "python -m my.train"])
+def test_queued_experiments_get_their_own_runs_and_find_them_again(program, capsys):
+    first, second, third = (submit(f"{program} --fold {fold}").out for fold in range(3))
+    assert (second, third) == (f"{first}-2", f"{first}-3")
+    assert f"HPCTRAIN_CONTINUE={first} " in capsys.readouterr().err
+    assert submit(f"{program} --fold 1", time="2h").out == second
+    assert submit(f"{program} --fold=0").out == first
+
+
+def test_the_option_reaches_the_job(monkeypatch):
+    submit("train.py --epochs 1")
+    Path("runs/train").mkdir()
+    monkeypatch.setenv("HPCTRAIN_CONTINUE", "runs/train")
+    job = submit("train.py --epochs 2")
+    assert (job.out, job.environment) == ("runs/train", {"HPCTRAIN_CONTINUE": "runs/train"})
+    with pytest.raises(UsageError, match="unset the variable"):
+        submit("other.py")
+
+
+def test_a_named_run_of_another_experiment_is_refused_at_the_submission(monkeypatch):
+    submit("train.py --typo", name="a")
+    submit("train.py --fold 0", name="a")  # nothing was trained yet
+    RunFolder(Path("runs/a")).write_startup_files(None, {"command": ["train.py", "--fold", "0"]})
+    monkeypatch.setattr(job_experiment, "has_checkpoint", lambda _: True)
+    with pytest.raises(UsageError, match="HPCTRAIN_CONTINUE=runs/a "):
+        submit("train.py --fold 1", name="a")
+    submit("python -u train.py --fold 0", out=Path("runs/a"), job_options={"nodes": 2})
+    submit("train.py --fold 1", name="a", env=["HPCTRAIN_CONTINUE=runs/a"])
+
+
+def test_two_configuration_files_of_one_name_get_two_runs():
+    files = [Path(folder, "config.toml") for folder in "ab"]
+    for seed, file in enumerate(files):
+        file.parent.mkdir()
+        file.write_text(f"seed = {seed}")
+    assert [submit(config=file).out for file in files] == ["runs/config", "runs/config-2"]
+    files[0].write_text("seed = 7")
+    assert submit(config=files[0], set=["lr.base=0.3"]).out == "runs/config"
