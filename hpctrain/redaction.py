@@ -20,8 +20,8 @@ MASK = "REDACTED-BY-HPCTRAIN"
 _PASSWORD_WORD = re.compile(
     r"\w*(password|passwd|passphrase)s?|\w*secrets?|credentials?|creds|authorization|cookie"
 )
-_TOKEN_WORD = re.compile(r"token|auth|pat|bearer")
-_KEY_WORD = re.compile(r"key|pass|pwd|pw|sig|signature")
+_TOKEN_WORD = re.compile(r"token|auth|pat|bearer|pwd?")
+_KEY_WORD = re.compile(r"key|pass|sig|signature")
 _SERVICE = (
     "access|account|api|auth|aws|azure|bearer|client|comet|db|encryption|ftp|gh|github|gitlab|hf|"
     "hub|huggingface|kaggle|license|login|mlflow|neptune|oauth|openai|private|proxy|refresh|sas|"
@@ -30,8 +30,9 @@ _SERVICE = (
 _SERVICE_WORD = re.compile(_SERVICE)
 _JOINED_WORDS = re.compile(rf"({_SERVICE})(key|token|pass)s?")
 _MODELING_WORD = re.compile(
-    "bos|cache|class|cls|column|end|eos|group|id|image|index|input|label|mask|metric|next|output|"
-    "pad|padding|per|placeholder|primary|public|sep|sort|special|split|start|stop|target|text|unk"
+    "blank|bos|cache|class|cls|column|end|eos|group|id|image|index|input|instance|label|mask|"
+    "metric|next|output|pad|padding|per|placeholder|pool|pooling|prefix|primary|prompt|public|sep|"
+    "separator|sort|special|split|start|stop|target|text|trigger|unk"
 )
 _SWITCH_WORD = re.compile("ask|has|is|no|prompt|require|skip|use|with|without")
 _TRAILING_WORD = re.compile(r"\d+|b64|base64|dev|hex|prod|read|str|string|value|write")
@@ -43,7 +44,9 @@ _NO_VALUE = re.compile(
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[-+]?\d{1,9}(\.\d*)?(e[-+]?\d+)?", re.IGNORECASE)
-_PATH = re.compile(r"(~|\.\.?)?/[\w./-]*|[\w./-]+\.[a-z][a-z\d]{0,6}")
+_PATH = re.compile(r"/.*|[\w./-]+\.[a-z][a-z\d]{0,6}")
+_CERTAIN_PATH = re.compile(r"(~|\.\.?)/[\w./-]+|/[\w/-]+\.[\w./-]+")
+"""Matches a path that cannot be mistaken for Base64 text, which may begin with a slash too."""
 _TEXT_TOKEN = re.compile(
     r"[<\[].*[>\]]|\W+|.|bos|bpe|byte|char|cls|eos|first|last|mask|mean|pad|sep|subword|unk|word"
 )
@@ -61,6 +64,7 @@ _ISSUED_SECRET = re.compile(
         | eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]*
         | (?<=Bearer\ )(?=[\w.~+/-]{0,60}\d|[\w.~+/-]{16})[\w.~+/=-]{8,}
         | (?<=hooks\.slack\.com/services/)[\w/-]+
+        | (?<=discord\.com/api/webhooks/)[\w/-]+
         | (?<=wandb\ login\ )[\da-f]{40}
         | -----BEGIN[A-Z ]*PRIVATE\ KEY-----[\s\S]*?(?:-----END[A-Z ]*-----|\Z)
     )""",
@@ -122,6 +126,8 @@ def is_secret(name: str, value: object) -> bool:
         return False
     if _ISSUED_SECRET.fullmatch(text):
         return True
+    if _CERTAIN_PATH.fullmatch(text):  # it names the file that holds the secret
+        return False
     table, qualifier, word = _split_name(name)
     if _PASSWORD_WORD.fullmatch(word):
         return True
@@ -135,7 +141,8 @@ def is_secret(name: str, value: object) -> bool:
         return False
     if is_token and not qualifier:
         return True
-    if name.isupper() and len(text) >= 8:  # environment variables rarely name a model's parts
+    # A vocabulary's token is rarely this long, and an environment variable rarely names a column.
+    if (is_token or name.isupper()) and len(text) >= 8:
         return True
     return bool(_RANDOM_PART.search(text))
 

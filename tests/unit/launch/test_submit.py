@@ -145,11 +145,11 @@ def test_an_edited_job_script_is_not_overwritten(submit):
     first = Path("runs/digits.job/job-001.sh")
     submit(*argv)
     stored = "runs/digits.job/config-001.toml"
-    times = "runs/digits.job/submissions.jsonl"
-    assert files() == [stored, str(first), times], "the same script is not written twice"
+    records = ["runs/digits.job/launches.json", "runs/digits.job/submissions.jsonl"]
+    assert files() == [stored, str(first), *records], "the same script is not written twice"
     first.write_text(edited := first.read_text() + "# mine\n")
     submit(*argv)
-    assert files() == [stored, str(first), "runs/digits.job/job-002.sh", times]
+    assert files() == [stored, str(first), "runs/digits.job/job-002.sh", *records]
     assert first.read_text() == edited
 
 
@@ -189,6 +189,7 @@ def test_the_run_folder_names_the_job(submit):
     assert files() == [
         "runs/trial-7.job/config-001.toml",
         "runs/trial-7.job/job-001.sh",
+        "runs/trial-7.job/launches.json",
         "runs/trial-7.job/submissions.jsonl",
     ]
     code, _, err = submit(CONFIG, *SLURM, "--out", "elsewhere/my trial")

@@ -26,6 +26,8 @@ ISSUED = "hf_" + "MadeUp0123" * 3
         ("--token {} --fold 1", "made-up"),
         ("--api-key={} --fold 1", "s1"),
         ("--hub_token {}", "abc"),
+        ("--service-token {}", "made-up-one"),
+        ("--pwd {}", "abc"),
         ("--apiKey {}", "abc"),
         ("--password {}", "123456"),
         ("--db-pass={}", "a(b,c)"),
@@ -71,6 +73,7 @@ def test_only_the_secret_of_a_command_line_is_masked(line, secret):
         "--revision 0123456789abcdef0123456789abcdef01234567 --name sk-learn-baseline-of-2024",
         "hf_hub_download hf_distilbertbaseuncased HF_TOKEN=$HF_TOKEN PWD=/home/me",
         "https://example.org:8080/a@b?fold=1&se=2 ssh://git@example.org/a hf://datasets/a/b@main",
+        "--private-key ~/.ssh/id GOOGLE_APPLICATION_CREDENTIALS=/etc/a.json PWD=/home/me@lab/a+b",
         "docker://ubuntu:22.04@sha256:0123456789abcdef",
     ],
 )
