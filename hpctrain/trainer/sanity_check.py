@@ -66,8 +66,9 @@ def list_startup_warnings(ctx: TrainingContext) -> list[str]:
     warnings = [describe_metrics_memory(ctx)]
     batch = ctx.config.batch
     clock = ctx.clock
+    is_avoided = ctx.single_samples.tiny_batch and ctx.config.data.partition == "iid"
     # The last batch of an adaptive size is known only when it comes.
-    if not batch.adaptive and clock.total_samples >= clock.samples_per_epoch:
+    if not (is_avoided or batch.adaptive) and clock.total_samples >= clock.samples_per_epoch:
         last = clock.samples_per_epoch % batch.batch_global
         if clock.samples_per_epoch > batch.batch_global:
             warnings.append(ctx.describe_tiny_batch(last, batch.batch_global))

@@ -30,6 +30,8 @@ from hpctrain.state import Counter, State
 
 _LARGEST_AVOIDING_PASS = 3
 """A single sample joins at most two others."""
+_TINY_PASS = 8
+"""Statistics of at most this many samples are so poor that one step can spoil the model."""
 
 
 def list_batchnorm_layers(module: nn.Module) -> list[torch_compat.BatchNormBase]:
@@ -38,7 +40,7 @@ def list_batchnorm_layers(module: nn.Module) -> list[torch_compat.BatchNormBase]
 
 
 class SingleSampleCheck:
-    """Decides whether a run avoids passes of one sample.
+    """Decides whether a run avoids passes of one sample, and a tiny last batch.
 
     Args:
         flat: The model.
@@ -48,6 +50,7 @@ class SingleSampleCheck:
 
     Attributes:
         counters: What a checkpoint adds to the state of the sample order.
+        tiny_batch: The size up to which the sampler avoids a tiny last batch, or 0.
     """
 
     def __init__(
@@ -64,6 +67,7 @@ class SingleSampleCheck:
         self._obstacle: ConfigError | None = None
         """Says why the run cannot avoid single samples, although they may fail."""
         self.counters: dict[str, Counter] = {}
+        self.tiny_batch = 0
 
     def configure(
         self,
@@ -72,8 +76,12 @@ class SingleSampleCheck:
         ranks: int,
         stored: dict[str, State] | None,
     ) -> None:
-        """Set `sampler.never_single`; `stored` has the scalars of a resumed checkpoint."""
-        kept = None if stored is None else read_kept_settings(stored.get("order", State()).counters)
+        """Set the sampler's `never_single` and `tiny_batch`.
+
+        `stored` has the scalars of a resumed checkpoint.
+        """
+        counters = None if stored is None else stored.get("order", State()).counters
+        kept = None if counters is None else read_kept_settings(counters)
         infers = kept is None or kept.infers_single_samples
         self._flat.train()
         layers = list_batchnorm_layers(self._flat.module)
@@ -96,6 +104,15 @@ class SingleSampleCheck:
             sampler.never_single = False
         if infers:
             self.counters = {"takes_single_samples": self._obstacle is not None}
+
+        # A resumed run keeps its batches, also on another number of ranks.
+        if counters is not None:
+            self.tiny_batch = int(counters.get("tiny_batch", 0))
+        elif at_risk:
+            is_synchronized = all(isinstance(layer, nn.SyncBatchNorm) for layer in at_risk)
+            self.tiny_batch = _TINY_PASS if is_synchronized else _TINY_PASS * ranks
+        if self.tiny_batch:
+            self.counters["tiny_batch"] = sampler.tiny_batch = self.tiny_batch
 
     def check_unavoidable_samples(self) -> None:
         """Raise ConfigError on all ranks if some would get a single sample that really fails."""

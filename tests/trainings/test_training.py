@@ -196,6 +196,12 @@ def few(batch: dict[str, Any], train: dict[str, Any], **data: Any) -> dict[str, 
 GROWING = {"kind": "adabatch", "batch_max": 24}
 
 
+@pytest.fixture
+def uneven_last_batches(monkeypatch):
+    """Leaves the last batch as short as it can be, so that its size shows the rule for singles."""
+    monkeypatch.setattr("hpctrain.trainer.single_sample_check._TINY_PASS", 0)
+
+
 @pytest.mark.parametrize(
     ("ranks", "tree", "batch_sizes"),
     [
@@ -212,7 +218,10 @@ GROWING = {"kind": "adabatch", "batch_max": 24}
         ),
     ],
 )
-def test_batch_norm_never_gets_a_single_sample(tmp_path, ranks, tree, batch_sizes):
+def test_batch_norm_never_gets_a_single_sample(tmp_path, ranks, tree, batch_sizes, request):
+    train_threads(tree, ranks, tmp_path / "even")
+    assert len(lines(tmp_path / "even")) == len(batch_sizes)
+    request.getfixturevalue("uneven_last_batches")
     train_threads(tree, ranks, tmp_path / "run")
     assert [line["batch_global"] for line in lines(tmp_path / "run")] == batch_sizes
 
@@ -255,6 +264,7 @@ def with_auxiliary_head(epochs: int, per_pixel: bool, **data: Any) -> dict[str, 
     ("is_of_0_10", "per_pixel", "last_batches"),
     [(False, False, [5, 2]), (False, True, [5, 2]), (True, False, [6, 1]), (True, True, [5, 2])],
 )
+@pytest.mark.usefixtures("uneven_last_batches")
 def test_a_run_with_an_auxiliary_head_keeps_its_division_of_batches(
     tmp_path, is_of_0_10, per_pixel, last_batches
 ):
@@ -325,12 +335,14 @@ class SharedNorm(nn.Module):
 
 
 @pytest.mark.parametrize("by_keyword", [False, True])
+@pytest.mark.usefixtures("uneven_last_batches")
 def test_a_shared_batch_norm_layer_gets_no_single_sample(tmp_path, by_keyword):
     model = {"model": {"kind": f"{__name__}:SharedNorm", "args": {"by_keyword": by_keyword}}}
     train_threads(few({"batch_global": 6}, {"epochs": 1}) | model, 3, tmp_path / "run")
     assert [line["batch_global"] for line in lines(tmp_path / "run")][-2:] == [5, 2]
 
 
+@pytest.mark.usefixtures("uneven_last_batches")
 def test_passes_of_two_images_are_not_enlarged_for_batch_norm(tmp_path):
     model = {"model": {"kind": f"{__name__}:on_images"}}
     train_threads(few({"batch_global": 6}, {"epochs": 1}) | model, 3, tmp_path / "run")
@@ -353,6 +365,7 @@ def test_evaluation_gives_batch_norm_without_running_statistics_no_single_sample
     train_threads(tree | {"evaluate": {"batch": 4}}, 4, tmp_path / "run")
 
 
+@pytest.mark.usefixtures("uneven_last_batches")
 def test_a_grown_batch_gives_batch_norm_no_single_sample_at_the_end_of_an_epoch(tmp_path):
     tree = MLP | {
         "model": {"kind": f"{__name__}:normalised"},

@@ -134,6 +134,10 @@ class GlobalBatchSampler:
         """True if no rank may get exactly one sample in a step. A run limited by `samples_left`
         then takes a few more samples if it would end with a single one.
         """
+        self.tiny_batch = 0
+        """Under iid, a last batch of at most this size, and of at most a quarter of the usual one,
+        shares the samples equally with the step before it.
+        """
         self.drops_last = False
         """True if the caller skips incomplete batches with `skip_incomplete_batch`; iid only."""
         self._seed = seed
@@ -243,6 +247,8 @@ class GlobalBatchSampler:
         if self.drops_last and stop - start == batch_global:
             return start, stop
 
+        if 0 < end - stop <= min(self.tiny_batch, batch_global // 4):
+            stop = (start + end + 1) // 2
         leaves_too_few = 0 < end - stop < self.min_last_batch
         has_enough_for_two_batches = end - start >= 2 * self.min_last_batch
         if leaves_too_few and has_enough_for_two_batches:
@@ -342,8 +348,8 @@ class GlobalBatchSampler:
                 return rest % self.n_samples + steps * self.n_samples
             epochs, extra_steps = divmod(later_steps - 1, self.n_samples // batch_global)
             return rest + epochs * self.n_samples + (extra_steps + 1) * batch_global
-        if self.never_single:
-            # Samples move between neighboring batches to avoid a batch of one, so the batch sizes
+        if self.never_single or self.tiny_batch:
+            # Samples move between neighboring batches to avoid a tiny one, so the batch sizes
             # must be computed step by step.
             this_epoch = list(self._iter_batch_sizes(self.position, batch_global))
             if steps <= len(this_epoch):

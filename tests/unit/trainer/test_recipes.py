@@ -20,7 +20,7 @@ from hpctrain.analysis.report.run_history import load_run_history
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.models import loss_probe
-from hpctrain.trainer import custom_metrics
+from hpctrain.trainer import custom_metrics, single_sample_check
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.loss_terms import TrainingTerms
@@ -352,18 +352,36 @@ GROWING = {"kind": "replay", "plan": [[0, 10], [30, 22], [190, 40]], "batch_glob
 
 
 @pytest.mark.parametrize(
-    ("tables", "warns"),
+    ("tables", "sizes"),
     [
-        ({"batch": {"batch_global": 26}}, True),
-        ({"batch": GROWING | {"plan": [[0, 10], [10, 47]]}}, True),
-        ({"batch": {"batch_global": 26}, "data": {"drop_last": True}}, False),
-        ({"batch": {"batch_global": 26}, "norm": False}, False),
-        ({}, False),
+        ({}, [26, 26, 26, 14, 14] * 2),
+        ({"train": {"epochs": None, "steps": 9}}, [26, 26, 26, 14, 14, 26, 26, 26, 14]),
+        ({"batch": GROWING | {"plan": [[0, 10], [10, 47]]}}, [10, 47, 25, 24, 47, 47, 12]),
+        ({"data": {"drop_last": True}}, [26] * 8),
+        ({"norm": False}, [26, 26, 26, 26, 2] * 2),
+        ({"batch": {"batch_global": 20}}, [20, 20, 20, 20, 20, 6] * 2),
     ],
 )
-def test_a_tiny_last_batch_under_batch_normalization_gets_one_warning(tables, warns, tmp_path):
-    train(tmp_path, **{"norm": True} | tables)
-    assert sum("data.drop_last" in text for text in notes(tmp_path)) == warns
+def test_batch_normalization_gets_no_tiny_last_batch_also_after_a_resume(tables, sizes, tmp_path):
+    saves = {"every_steps": 4, "keep": 9}
+    tables = {"norm": True, "batch": {"batch_global": 26}, "checkpoint": saves} | tables
+    train(tmp_path, **tables)
+    whole = [(line["batch_global"], line["loss"]) for line in lines(tmp_path)]
+    assert [size for size, _ in whole] == sizes
+    keep_only_checkpoint(tmp_path, 4)
+    train(tmp_path, **tables)
+    assert [(line["batch_global"], line["loss"]) for line in lines(tmp_path)] == whole
+    assert not [text for text in notes(tmp_path) if "last batch" in text]
+
+
+def test_a_run_that_began_with_a_tiny_last_batch_keeps_it_with_a_warning(tmp_path, monkeypatch):
+    tables = {"norm": True, "batch": {"batch_global": 26}}
+    with monkeypatch.context() as patch:
+        patch.setattr(single_sample_check, "_TINY_PASS", 0)
+        train(tmp_path, train={"epochs": 1}, **tables)
+    train(tmp_path, **tables)
+    assert [line["batch_global"] for line in lines(tmp_path)] == [26, 26, 26, 26, 2] * 2
+    assert sum("data.drop_last" in text for text in notes(tmp_path)) == 2
 
 
 @pytest.mark.parametrize(("available", "warns"), [(1000, True), (1100, False)])
