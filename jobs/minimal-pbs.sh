@@ -18,6 +18,6 @@ code=$?
 
 # 75: stopped early with a checkpoint. `hpctrain stop` leaves the file STOP. At most 20 jobs.
 if [[ $code = 75 && -z $cancelled && ! -e $hpctrain_out/STOP && ${HPCTRAIN_ATTEMPT:=1} -lt 20 ]]; then
-    qsub -W depend=afterany:"$PBS_JOBID" -v HPCTRAIN_ATTEMPT=$((HPCTRAIN_ATTEMPT + 1)) "$0"
+    qsub -W depend=afterany:"$PBS_JOBID" -v "HPCTRAIN_ATTEMPT=$((HPCTRAIN_ATTEMPT + 1)),HPCTRAIN_SUCCEEDS=$PBS_JOBID" "$0"
 fi
 exit "$code"

@@ -39,9 +39,10 @@ def test_only_an_early_stop_queues_another_job(scheduler, ending, start, code, c
     script = (JOBS / f"minimal-{scheduler}.sh").read_text()
     assert fakes.run(script, tmp_path, **job)[0] == code
     copy = str(fakes.folder / "script")
+    variables = f"HPCTRAIN_ATTEMPT={start + 1},HPCTRAIN_SUCCEEDS=7.s"
     request = {
         "slurm": ["requeue", "7"],
-        "pbs": ["-W", "depend=afterany:7.s", "-v", f"HPCTRAIN_ATTEMPT={start + 1}", copy],
+        "pbs": ["-W", "depend=afterany:7.s", "-v", variables, copy],
     }
     assert fakes.recorded_argv("scontrol") + fakes.recorded_argv("qsub") == (
         request[scheduler] if continued else []
