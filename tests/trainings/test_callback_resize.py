@@ -13,8 +13,11 @@ from torch.optim.lr_scheduler import OneCycleLR
 from torch.utils.data import DataLoader
 
 from hpctrain.custom_loop.loader.resumable import ResumableLoader
+from hpctrain.custom_loop.resume import data_change_check
+from hpctrain.errors import DataError
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
 from hpctrain.runs.resume_warnings import read_resume_warnings
+from hpctrain.transport.threads import RankError
 from tests.support.framework_runs import Noisy, net, run, stop
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -84,6 +87,10 @@ def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
 
 def pretend_two_ranks_saved(monkeypatch):
     load, create = ResumableLoader.load_state_dict, VerifiedCheckpoint.__init__
+    are_comparable = data_change_check._are_comparable
+
+    def compare_resized(before, now):
+        return are_comparable(before | {"layout": [2, 1]}, now)
 
     def load_resized(self, state):
         # On several ranks, Accelerate wraps the batch sampler in another one.
@@ -96,12 +103,21 @@ def pretend_two_ranks_saved(monkeypatch):
 
     monkeypatch.setattr(VerifiedCheckpoint, "__init__", create_resized)
     monkeypatch.setattr(ResumableLoader, "load_state_dict", load_resized)
+    monkeypatch.setattr(data_change_check, "_are_comparable", compare_resized)
 
 
 FITS = [
     pytest.param(fit, marks=pytest.mark.frameworks(fit.__name__))
     for fit in (lightning, transformers)
 ]
+
+
+@pytest.mark.parametrize("fit", FITS)
+def test_other_data_on_the_same_world_size_is_refused(fit, tmp_path):
+    assert run(fit, tmp_path / "run", 8, 1, 12) is None
+    with pytest.raises(RankError) as caught:
+        run(fit, tmp_path / "run", 12, 1)
+    assert isinstance(caught.value.__cause__, DataError)
 
 
 @pytest.mark.cross_product

@@ -6,14 +6,17 @@ objects too, so a value that can be saved is treated as such an object.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from pydantic import TypeAdapter
+
+from hpctrain.batch import BatchConfig
 from hpctrain.config_base import Table, TopologyConfig
-from hpctrain.errors import UsageError, warn_user
+from hpctrain.errors import HpctrainError, UsageError, warn_user
 from hpctrain.exchange.config import ExchangeConfig, ExchangeSettings, TopkSettings
-from hpctrain.sync import RuleTable
+from hpctrain.sync import RuleTable, SyncConfig
 from hpctrain.sync.config import expand_preset
 from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
@@ -52,6 +55,29 @@ def separate_saved_objects(objects: dict[str, Any], **arguments: Any) -> dict[st
                     f"method from it. To choose one, give {name}={_EXAMPLES[name]}"
                 )
     return methods
+
+
+def refuse_method_dictionaries(objects: Mapping[str, Any]) -> None:
+    """Refuse a dictionary that spells out a method, since the script would train without it."""
+    sections: dict[str, Any] = {
+        "exchange": ExchangeConfig,
+        "sync": SyncConfig,
+        "batch": BatchConfig,
+    }
+    for name, section in sections.items():
+        value = objects.get(name)
+        # A kind that is no plain word names the user's class, which validating would import.
+        if not isinstance(value, dict) or not str(value.get("kind", "")).isidentifier():
+            continue
+        try:
+            TypeAdapter(section).validate_python(value)
+        except (ValueError, HpctrainError):
+            continue
+        raise UsageError(
+            f'{name}= is a dictionary with kind "{value["kind"]}", which would only be saved in '
+            f"checkpoints. To train with a method, give an object: {name}={_EXAMPLES[name]}. To "
+            "save the dictionary, pass it under another name"
+        )
 
 
 def check_no_ddp_methods(objects: dict[str, Any]) -> None:

@@ -11,6 +11,7 @@ from typing import cast
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
 from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
+from hpctrain.custom_loop.core.method_arguments import refuse_method_dictionaries
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
@@ -111,6 +112,7 @@ class LoopCheckpoints:
         names = state.model_and_optim_names
         manager.reject_non_finite_checkpoints(current, names, may_recover=may_recover)
         if not checkpoint:
+            refuse_method_dictionaries(state.objects)
             self._data.begin_run()
             return
         # Optional components must not count as differences between the script and the checkpoint.

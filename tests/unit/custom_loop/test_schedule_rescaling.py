@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
 from hpctrain.custom_loop.batch_size.schedules import ScheduleFollower
-from hpctrain.custom_loop.resume import relaunch
+from hpctrain.custom_loop.resume import run_lock
 from hpctrain.custom_loop.resume.epoch_scale import EpochScale
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
@@ -204,8 +204,10 @@ def test_the_step_count_is_not_rescaled_if_the_schedule_cannot_be(build, tmp_pat
 
 @pytest.mark.parametrize(("arguments", "expected"), [([], []), (["--longer"], [*range(10, 20)])])
 def test_new_arguments_extend_a_complete_run(arguments, expected, tmp_path, monkeypatch):
+    monkeypatch.setattr(run_lock, "find_own_arguments", list)
     steps_job(tmp_path, 2, lr.CosineAnnealingLR)
-    monkeypatch.setattr(relaunch, "ARGV", [*relaunch.ARGV, *arguments])
+    monkeypatch.setattr(run_lock, "find_own_arguments", lambda: arguments)
+    monkeypatch.setenv("HPCTRAIN_CONTINUE", str(tmp_path))
     assert steps_job(tmp_path, 1, lr.CosineAnnealingLR) == expected
     assert bool(changes(tmp_path)) == bool(expected)
 
