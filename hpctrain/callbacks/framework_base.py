@@ -19,6 +19,7 @@ from hpctrain.custom_loop.model.checkpointed_model import (
     find_ddp_wrapper,
     find_grad_scaler,
 )
+from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.track import open_loop_handle
 from hpctrain.errors import BackendError, UsageError
@@ -124,10 +125,13 @@ class FrameworkCheckpointer:
             methods,
             find_grad_scaler([scaler]),
         ) as handle:
+            ddp = find_ddp_wrapper(wrapper)
+            if ddp is not None and ddp_state.comm_hook_states(ddp):
+                handle.model.ddp = ddp  # the run then saves the hook's state and DDP's buckets
             arguments = separate_saved_objects(objects, diversity=diversity)
             manager = handle.start_run(lock, options, arguments, objects)
         self._handle = handle
-        handle.model.ddp = find_ddp_wrapper(wrapper)  # checkpoints detect diverged ranks
+        handle.model.ddp = ddp  # checkpoints detect diverged ranks
         self._manager = manager
         manager.position.has_known_end = True
         manager.checkpoints.random_replay.disable_marks()

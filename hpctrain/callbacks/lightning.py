@@ -29,7 +29,6 @@ from hpctrain.callbacks.lightning_state import (
 )
 from hpctrain.custom_loop.core.method_arguments import RankGroups
 from hpctrain.custom_loop.handles.base_loop_handle import communicator_or_world
-from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.errors import BackendError, ConfigError, UsageError
 from hpctrain.exchange import ExchangeConfig
@@ -188,12 +187,6 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         if checkpoint and checkpoint.size != communicator_or_world(self._comm).size:
             state.continue_after_batch(max(loader.batch for loader in tracker.loaders))
         tracker.allow_pruned_parameters()
-        for hook_state in ddp_state.comm_hook_states(trainer.strategy.model):
-            tracker.warn(
-                "hook",
-                f"the {type(hook_state).__name__} of DDP's communication hook is not saved, so it "
-                "starts afresh after a resume. For an exact resume, leave out ddp_comm_state",
-            )
         if fetcher.length is None:
             # Without a length, Lightning prefetches to find out which batch is the last.
             for loader in tracker.loaders:

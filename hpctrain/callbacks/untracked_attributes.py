@@ -28,6 +28,7 @@ _CONTAINERS = (list, tuple, set, dict, OrderedDict, deque)
 _MAX_ENTRIES = 10_000
 _MAX_NESTING = 4
 _MAX_BYTES = 16 << 20
+"""The limit for a callback or a LightningModule, beyond one float32 copy of the model."""
 _MAX_SUBMODULE_BYTES = 64 << 10
 """Larger tensors in a submodule's attributes are caches or activations."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module())) - {"training"}
@@ -49,7 +50,7 @@ class _WatchedObject:
     """The limit on the size of its tensors and arrays. With 0, only public scalars are saved."""
     remedy: str | None
     stateful: Collection[str] = ()
-    """Attributes that hold an object with a known state, such as a generator or a scheduler."""
+    """Attributes that hold an object with a known state, such as a generator or an EMA model."""
 
     def read_attributes(self) -> dict[str, Any]:
         """Return the wrapped object's Python attributes and non-persistent buffers, by name.
@@ -67,7 +68,7 @@ class _WatchedObject:
             transient = torch_compat.non_persistent_buffers(self.value)
             values |= {name: buffers[name] for name in transient if name in buffers}
         for name in values.keys() & self.stateful:
-            if _is_stateful_object(values[name]):
+            if isinstance(values[name], nn.Module) or _is_stateful_object(values[name]):
                 values[name + _STATE_SUFFIX] = stateful_objects.get_object_state(values.pop(name))
         if not self.max_bytes:
             values = {n: v for n, v in values.items() if type(v) in _SCALARS and n[0] != "_"}
@@ -114,7 +115,12 @@ class AttributeCheckpointer:
         """
         watched = _WatchedObject(value, {*ignored, *_MODULE_INTERNALS}, _MAX_BYTES, remedy)
         attributes = watched.read_attributes()
-        watched.stateful = [key for key, item in attributes.items() if _is_stateful_object(item)]
+        weights = self._model_data_pointers()
+        watched.stateful = [
+            key
+            for key, item in attributes.items()
+            if _is_stateful_object(item) or _is_separate_module(item, weights)
+        ]
         self._watch(name, watched)
         package = _top_level_package(value)
         for attribute, member in watched.read_attributes().items():
@@ -133,6 +139,7 @@ class AttributeCheckpointer:
         """
         state = {}
         weights = self._model_data_pointers()
+        n_weights = sum(t.numel() for t in self._model_tensors() if not is_lazy(t))
         for name, watched in self._watched.items():
             initial = self._initial[name]
             changed = {}
@@ -143,7 +150,10 @@ class AttributeCheckpointer:
                         continue
                 changed[attribute] = value
             sizes = {key: _serialized_size(value, weights) for key, value in changed.items()}
-            if sum(sizes.values()) > watched.max_bytes:
+            max_bytes = watched.max_bytes
+            if max_bytes == _MAX_BYTES:
+                max_bytes += n_weights * torch.float32.itemsize
+            if sum(sizes.values()) > max_bytes:
                 if watched.remedy:
                     self._warn("state", _format_unsaved_attr_warning(name, sizes, watched.remedy))
                 # The train or eval mode depends on no other attribute, so it is still saved.
@@ -186,12 +196,15 @@ class AttributeCheckpointer:
         modules = self._model.named_modules()
         return ((f"model.{path}", m) for path, m in modules if _is_torchmetrics_metric(m))
 
+    def _model_tensors(self) -> tuple[Tensor, ...]:
+        return (*self._model.parameters(), *self._model.buffers())
+
     def _model_data_pointers(self) -> set[int]:
         """Return the `data_ptr()` of the model's parameters and persistent buffers.
 
         They are saved with the model, so attributes that alias them are not saved again.
         """
-        tensors = (*self._model.parameters(), *self._model.buffers())
+        tensors = self._model_tensors()
         transient = {
             id(torch_compat.buffer_dict(module).get(name))
             for module in self._model.modules()
@@ -303,6 +316,15 @@ def _is_stateful_object(value: Any) -> bool:
         return False
     is_of_library = _top_level_package(value) in ("lightning", "pytorch_lightning", "transformers")
     return not is_of_library and stateful_objects.get_object_state(value) is not None
+
+
+def _is_separate_module(value: Any, weights: set[int]) -> bool:
+    """Return True for a module with parameters of its own, such as a copy of the model."""
+    if not isinstance(value, nn.Module) or _is_torchmetrics_metric(value):
+        return False
+    parameters = list(value.parameters())
+    are_own = (_is_dense_tensor(p) and p.data_ptr() not in weights for p in parameters)
+    return bool(parameters) and all(are_own)
 
 
 def _is_torchmetrics_metric(module: nn.Module) -> bool:

@@ -97,7 +97,6 @@ MOVED = {
     "custom_loop.residual_rollback": "custom_loop.model.residual_rollback",
     "custom_loop.resume.carried_numbers": "custom_loop.checks.carried_numbers",
     "custom_loop.resume.changed_arguments": "custom_loop.resume.relaunch",
-    "custom_loop.resume.instance_finder": "custom_loop.checks.instance_finder",
     "custom_loop.resume.loop_source": "custom_loop.checks.loop_source",
     "custom_loop.resume.non_resumable_loop_check": "custom_loop.checks.non_resumable_loop_check",
     "custom_loop.resume.prefetched_batch_warning": "custom_loop.checks.prefetched_batch_warning",

@@ -24,6 +24,15 @@ def sequence(script):
     return lr_scheduler.SequentialLR(script.optimizer, [first, second], [3])
 
 
+class Hidden:
+    """Holds an object where the search of a script's variables does not look."""
+
+    __slots__ = ("value",)
+
+    def __init__(self, value):
+        self.value = value
+
+
 def step(obj, script):
     obj.step()
 
@@ -36,7 +45,7 @@ OMISSIONS = {
         lambda s: lr_scheduler.ReduceLROnPlateau(s.optimizer),
         lambda obj, s: obj.step(1.0),
     ),
-    "a learning rate scheduler": (  # one that steps only at the end of a long epoch
+    "StepLR": (  # one that steps only at the end of a long epoch
         "scheduler",
         lambda s: lr_scheduler.StepLR(s.optimizer, 1),
         lambda obj, s: None,

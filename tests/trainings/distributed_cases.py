@@ -69,9 +69,7 @@ def post_local_sgd():
 
 
 def forgotten_hook():
-    script = powersgd(given=False)
-    script.result = list  # it is not exact
-    return script
+    return powersgd(given=False)
 
 
 def stateless_hook():

@@ -32,7 +32,7 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
-from hpctrain.custom_loop.checks.instance_finder import InstanceFinder
+from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads

@@ -176,6 +176,23 @@ def attributes(L, Base):
     return Module(), [Counts()]
 
 
+def own_averages(L, Base):
+    """Keeps a copy of a layer in a callback, and an average in a variable of the script."""
+    module = Base()
+    swa = torch.optim.swa_utils.AveragedModel(module.head)
+
+    class Average(L.Callback):
+        def on_fit_start(self, trainer, module):
+            self.head = deepcopy(module.head)
+
+        def on_train_batch_end(self, trainer, module, *_):
+            self.head.weight.data.lerp_(module.head.weight.data, 0.5)
+            swa.update_parameters(module.head)
+            module.head.weight.data += 0.01 * (self.head.weight.data + swa.module.weight.data)
+
+    return module, [Average()], swa
+
+
 def manual(L, Base):
     class Module(Base):
         def __init__(self):
@@ -216,7 +233,7 @@ def fit(comm, out, case, stop_at=None, *, seen=None, stream=False, epochs=3, **o
             stop(comm)
 
     L.seed_everything(0, verbose=False)
-    module, callbacks = case(L, base_module())
+    module, callbacks, *_variables = case(L, base_module())
     watch = L.callbacks.LambdaCallback(on_train_batch_end=on_train_batch_end)
     trainer = L.Trainer(
         max_epochs=epochs, accelerator="cpu", devices=1, enable_progress_bar=False,
@@ -243,7 +260,8 @@ def assert_resumes_exactly(train, folder, stops, *args, **options):
 
 @pytest.mark.frameworks("lightning")
 @pytest.mark.parametrize(
-    "case", [averaging, accumulation, finetuning, swa, pruning, hooks, attributes, manual]
+    "case",
+    [averaging, accumulation, finetuning, swa, pruning, hooks, attributes, own_averages, manual],
 )
 def test_lightning_resumes_inside_an_epoch_and_at_its_start(case, tmp_path):
     assert_resumes_exactly(fit, tmp_path, (4, 2, 2, 2), case)
@@ -315,9 +333,10 @@ def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
     def case(L, Base):
         class Average(L.Callback):
             def on_fit_start(self, trainer, module):
-                self.head = deepcopy(module.head)
+                self.head = None
 
             def on_train_batch_end(self, trainer, module, *_):
+                self.head = self.head or deepcopy(module.head)  # a resume cannot create it
                 self.head.weight.data.lerp_(module.head.weight.data, 0.5)
 
             def on_train_epoch_start(self, trainer, module):

@@ -23,8 +23,6 @@ def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_pa
     assert "ShardedAccumulation: exact, stopped after 10" in done.stdout
 
     warnings = {case.name: read_resume_warnings(case / "stopped") for case in tmp_path.iterdir()}
-    ((_, text),) = warnings.pop("forgotten_hook")
-    assert "PowerSGDState" in text
     assert not any(warnings.values()), warnings
     assert done.stderr.count("although they must be equal") == 3  # the three starts of Drifts
     assert "differ from those of rank 0 (2.bias)" in done.stderr
@@ -42,3 +40,5 @@ def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_pa
     assert load_file(tmp_path / "model").keys() == mlp().state_dict().keys()
     with pytest.raises(DataError, match="flat shards of FSDP1"):
         export_model(newest("fsdp1"), tmp_path / "model")
+    with pytest.raises(DataError, match="differ between the ranks"):
+        export_model(newest("experts"), tmp_path / "model")

@@ -1,5 +1,5 @@
-"""Heuristic checks of a script's source, stack and objects, which only print warnings.
+"""Checks of a script's source, stack and objects, which only warn unless the fault is certain.
 
-Nothing that saves or restores depends on them, and `guard.py` keeps their errors from ending a
-training. `script_checks.py` connects them to a tracked loop.
+`core/guard.py` keeps the errors of heuristics from ending a training. `script_checks.py` connects
+the checks to a tracked loop, and tells `resume/found_state.py` when to look for new objects.
 """

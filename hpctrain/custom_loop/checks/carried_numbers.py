@@ -23,7 +23,6 @@ from types import FrameType
 
 from torch import Tensor
 
-from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.checks.loop_source import (
     Loop,
     find_carried_shuffles,
@@ -33,6 +32,7 @@ from hpctrain.custom_loop.checks.loop_source import (
     parse_frame_source,
     read_and_assigned_names,
 )
+from hpctrain.custom_loop.core.guard import never_raises
 
 _CLOCK_CALL = re.compile(r"(time|timer|clock|perf_counter|monotonic|now)(_ns)?\(\)|elapsed_time\(")
 _UNKNOWN = object()

@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 
 _SUM_PRESERVING_OPS = frozenset({"AddBackward0", "SubBackward0", "NegBackward0", "ToCopyBackward0"})

@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
-from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.checks.loop_source import (
     is_library_frame,
     look_up_variable,
     parse_frame_source,
 )
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.loader.wrappers import find_members
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 

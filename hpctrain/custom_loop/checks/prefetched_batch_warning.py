@@ -22,12 +22,12 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.checks.loop_source import (
     find_carried_variables,
     look_up_variable,
     parse_frame_source,
 )
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 

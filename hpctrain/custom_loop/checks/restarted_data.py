@@ -18,8 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.checks.guard import never_raises
 from hpctrain.custom_loop.core.collectives import hash_tensors
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 from hpctrain.data.loading.nested_batch import iter_leaves

@@ -10,19 +10,27 @@ from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
 from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
+from hpctrain.custom_loop.checks.unresumable_state_check import UnresumableStateCheck
 from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
+from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
 
 class ScriptChecks(LoopListener):
-    """Warns about state that a resume would lose, until the run closes."""
+    """Looks for state that a resume would lose, until the run closes."""
 
     def __init__(self, manager: ResumeManager, rank: int) -> None:
         self._state = state = manager.state
         self._position = manager.position
         self._warn = manager.warnings.warn
-        self.untracked = UnsavedStateChecker(state, manager.warnings)
+        self._checkpoints = manager.checkpoints
+        # A later job is never refused, because the run has work to lose by then.
+        is_new_run = manager.lock.run.checkpoint is None
+        may_refuse = is_new_run and not manager.warnings.is_ignored("state")
+        self._unresumable = UnresumableStateCheck(state) if may_refuse else None
+        self.untracked = UnsavedStateChecker(state.found, manager.warnings)
+        manager.exit_stack.callback(state.found.close)
         manager.exit_stack.callback(self.untracked.close)
         self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
         held = [*state.objects.values(), *state.optimizers]
@@ -34,6 +42,9 @@ class ScriptChecks(LoopListener):
             loader.watch_pass = partial(warn_of_unsaved_stream_state, warn=loader.warn_by_name)
 
     def on_outer_loop(self, *, counts_steps: bool) -> None:
+        self.untracked.watch_new_objects()
+        if self._checkpoints.phase is not Phase.TRAINING:
+            self._state.found.restore_before_loop()
         self._carried.begin_loop(counts_steps=counts_steps)
 
     def on_batch(self, loader: object) -> None:
@@ -43,7 +54,11 @@ class ScriptChecks(LoopListener):
             self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
 
     def on_first_update(self) -> None:
-        self.untracked.warn_of_unsaved_lr_and_hooks()
+        if self._unresumable:
+            self._unresumable.refuse_additions()
+        self._state.found.end_resume()
+        self.untracked.warn_of_lost_state()
+        self.untracked.warn_of_unsaved_objects()
         wrappers = self._state.loader_wrappers
         if wrappers and not any(loader.batches for loader in self._state.loaders.values()):
             self._warn(
@@ -53,10 +68,11 @@ class ScriptChecks(LoopListener):
             )
 
     def on_epoch_end_or_save(self) -> None:
-        self.untracked.check_new_objects()
+        self.untracked.warn_of_unsaved_objects()
         self._restarted.record()
 
     def on_stop_or_join(self) -> None:
+        self._state.found.untracked.has_left_loops = not self._position.loops.depth
         self._restarted.finish()
 
     def on_unsaved_optimizer_step(self, optimizer: Optimizer) -> None:

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch.utils.data import IterableDataset
 
-from hpctrain.custom_loop.checks.guard import never_raises
+from hpctrain.custom_loop.core.guard import never_raises
 
 _COMPARED_ITEMS = 64
 """The number of a list's leading items that show whether it was reordered."""

@@ -1,98 +1,83 @@
-"""Warn about training state that the script uses but did not give to `track`.
+"""Warns about untracked training state that `resume/found_state.py` cannot save or restore.
 
 torch has a hook for an optimizer's step, but none for that of a scheduler or a `GradScaler`. Their
-`step` is therefore wrapped, but only if the process has such an object that is not saved.
+`step` is therefore wrapped, but only if the process has such an object that is not tracked.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.modules.module import register_module_buffer_registration_hook
-from torch.optim import Optimizer, lr_scheduler, swa_utils
+from torch.optim import lr_scheduler, swa_utils
 
 from hpctrain.compat import torch_compat
-from hpctrain.custom_loop.checks.guard import never_raises
-from hpctrain.custom_loop.checks.instance_finder import InstanceFinder
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.method_patches import observe_method
-from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
-from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer
-from hpctrain.params.dtensor import local_shard
-from hpctrain.params.state_serialization import serialize
+from hpctrain.custom_loop.resume.found_state import FoundState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
-_MAX_SEARCHED_ITEMS = 100
-_MAX_SEARCH_DEPTH = 4
-"""Nesting depth to which tracked objects are searched, as for a scheduler inside a wrapper."""
+_ARGUMENTS = {
+    "scheduler": "scheduler=scheduler",
+    "scaler": "scaler=scaler",
+    "average": "ema=averaged_model",
+    "hook": "hook=state",
+    "optimizer": "other_model=module, other_optimizer=optimizer",
+}
 
 
 class UnsavedStateChecker:
-    """Warns about schedulers, scalers, optimizers and EMA models missing from checkpoints.
+    """Warns about schedulers, scalers, optimizers and EMA models that a resume loses.
 
     Each warning names the argument to add to `track`. Every method is local.
 
     Args:
-        state: The objects that the script tracks.
+        found: Saves the untracked objects that the script's variables lead to.
         warnings: Receives the warnings.
     """
 
-    def __init__(self, state: ScriptCheckpointState, warnings: ResumeWarnings) -> None:
-        self._state = state
+    def __init__(self, found: FoundState, warnings: ResumeWarnings) -> None:
+        self._found = found
+        self._untracked = found.untracked
         self._warn = warnings.warn
         self._thread = threading.get_ident()
+        self._used: WeakSet[Any] = WeakSet()
+        """The scalers and averages that this thread has used, since others may have their own."""
         self._checked: WeakSet[Any] = WeakSet()
-        self._first_steps: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
-        self._scheduler_checked: WeakSet[Optimizer] = WeakSet()
-        """The optimizers whose scheduler has already been checked."""
+        """The objects that have been found or reported."""
         self.ignored_categories: set[str] = set()
         """Categories of state that a framework callback saves in its own way."""
         self._patches = ExitStack()
         self._watched: set[type] = set()
-        self._finder = InstanceFinder(lr_scheduler.LRScheduler, GradScaler)
-        self._watch_unsaved_objects()
+        self.watch_new_objects()
         self._patches.enter_context(register_module_buffer_registration_hook(self._on_buffer_set))
 
     def close(self) -> None:
-        """Stop watching for schedulers, scalers and EMA models that checkpoints would miss."""
+        """Stop watching schedulers, scalers and EMA models."""
         self._patches.close()
 
-    def check_new_objects(self) -> None:
-        """Look for schedulers and scalers that the script has created since the last call."""
-        for scheduler in filter(_is_scheduler, self._watch_unsaved_objects() or ()):
-            # A scheduler's constructor has already made its first step.
-            self.on_scheduler_step(scheduler)
-
     @never_raises
-    def _watch_unsaved_objects(self) -> list[Any]:
-        """Watch the steps of new schedulers and scalers that are not saved, and return these."""
-        unsaved = [obj for obj in self._finder.find_new() if not self._is_saved(obj)]
-        for obj in unsaved:
-            if isinstance(obj, GradScaler):
-                self._watch_step(GradScaler, self.on_grad_scaler_step)
-            elif getattr(obj, "optimizer", None) in self._state.optimizers:
-                # The arguments of `step` have a known meaning only in torch's own classes.
-                kind = next(k for k in type(obj).__mro__ if k.__module__ == lr_scheduler.__name__)
-                self._watch_step(kind, self.on_scheduler_step)
-        return unsaved
-
-    def _on_buffer_set(self, module: nn.Module, name: str, _: Tensor | None) -> None:
-        """Notice the update of an `AveragedModel`, which ends with `self.n_averaged += 1`."""
-        if name != "n_averaged" or torch.compiler.is_compiling():
-            return
-        # The constructor sets the buffer too, but the attribute does not exist yet at that time.
-        is_update = isinstance(module, swa_utils.AveragedModel) and hasattr(module, name)
-        if is_update and threading.get_ident() == self._thread:
-            self.on_averaged_model_update(module)
+    def watch_new_objects(self) -> None:
+        """Look for objects that the script has created since the last call, and watch them."""
+        self._untracked.update()
+        held = {id(found.obj) for found in self._untracked.held}
+        self._checked.update(found.obj for found in self._untracked.held)
+        for obj in list(self._untracked.instances):
+            if isinstance(obj, GradScaler) and obj.is_enabled() and id(obj) not in held:
+                self._watch_step(GradScaler, self._on_use)
+            elif id(obj) in held and _takes_epoch(obj):
+                self._watch_step(type(obj), self._on_scheduler_step)
 
     def _watch_step(self, cls: type, notify: Callable[..., None]) -> None:
         """Call `notify` with the arguments of each call of `cls.step` from this thread."""
+        cls = next(base for base in cls.__mro__ if "step" in vars(base))
         if cls in self._watched:
             return
         self._watched.add(cls)
@@ -105,139 +90,80 @@ class UnsavedStateChecker:
         self._patches.enter_context(observe_method(cls, "step", observer))
 
     @never_raises
-    def warn_of_unsaved_lr_and_hooks(self) -> None:
-        """Warn about learning rate schedulers and DDP hook states that checkpoints would miss.
-
-        It is called after the first optimizer step, and also finds schedulers that step once per
-        epoch.
-        """
-        self.check_new_objects()
-        reachable = _nested_stateful_objects(self._state.objects.values())
-        schedulers = [obj for obj in reachable.values() if hasattr(obj, "optimizer")]
-        for optimizer in self._state.optimizers:
-            # Scripts that compute the learning rate themselves set initial_lr too.
-            has_initial_lr = any("initial_lr" in group for group in optimizer.param_groups)
-            has_scheduler = torch_compat.has_lr_scheduler(optimizer) and has_initial_lr
-            scheduled = (_nested_stateful_objects([s.optimizer]) for s in schedulers)
-            is_tracked = any(id(optimizer) in objects for objects in scheduled)
-            if has_scheduler and not is_tracked and optimizer not in self._scheduler_checked:
-                self._warn_untracked_scheduler("a learning rate scheduler", optimizer)
-        for state in self._state.comm_hook_states():
-            if id(state) not in reachable:
-                subject = f"the {type(state).__name__} of DDP's communication hook"
-                text = f"{subject} is not saved, so it starts afresh after a resume"
-                self._warn_unsaved("hook", text, "hook=state")
+    def _on_scheduler_step(self, scheduler: Any, epoch: Any = None) -> None:
+        if epoch is not None and _takes_epoch(scheduler):
+            self._found.computed.add(scheduler)
+        else:
+            self._found.computed.discard(scheduler)
 
     @never_raises
-    def on_scheduler_step(self, scheduler: Any, *args: Any, **kwargs: Any) -> None:
-        """Warn if the learning rate scheduler that is about to step is not checkpointed."""
-        optimizer = getattr(scheduler, "optimizer", None)
-        is_plateau = isinstance(scheduler, lr_scheduler.ReduceLROnPlateau)
-        if optimizer not in self._state.optimizers or optimizer in self._scheduler_checked:
+    def _on_use(self, value: Any, *_: Any, **__: Any) -> None:
+        if not isinstance(value, GradScaler) or value.is_enabled():
+            self._used.add(value)
+
+    def _on_buffer_set(self, module: nn.Module, name: str, _: Tensor | None) -> None:
+        """Notice the update of an `AveragedModel`, which ends with `self.n_averaged += 1`."""
+        if name != "n_averaged" or torch.compiler.is_compiling():
             return
-        if (args or kwargs.get("epoch") is not None) and not is_plateau:
-            self._scheduler_checked.add(optimizer)  # step(epoch) computes the learning rate afresh
-        elif self._is_new_unsaved_object(scheduler):
-            self._warn_untracked_scheduler(f"the {type(scheduler).__name__} scheduler", optimizer)
+        # The constructor sets the buffer too, but the attribute does not exist yet at that time.
+        is_update = isinstance(module, swa_utils.AveragedModel) and hasattr(module, name)
+        if is_update and threading.get_ident() == self._thread:
+            self._on_use(module)
 
     @never_raises
-    def on_grad_scaler_step(self, scaler: GradScaler, optimizer: Any, *_: Any, **__: Any) -> None:
-        """Warn if the `GradScaler` that is about to step is not checkpointed."""
-        if scaler.is_enabled() and self._is_new_unsaved_object(scaler):
-            text = "the GradScaler is not saved, so the loss scale starts afresh after a resume"
-            self._warn_unsaved("scaler", text, "scaler=scaler")
+    def warn_of_lost_state(self) -> None:
+        """Warn about the objects that this job did not get back, and about unsaved hook states."""
+        for category, name, reason in self._found.unrestored:
+            self._warn(
+                category,
+                f"the checkpoint holds the state of the {name}, but {reason}. Unless the loop "
+                "replaces it here anyway, this resume has lost that state. Create it before the "
+                f"loop, and give it to track: track(..., {_ARGUMENTS[category]})",
+            )
+        saved = {id(found.obj) for found in self._found.hooks}
+        for found in self._untracked.find_hook_states():
+            if id(found.obj) not in saved:
+                self._warn_unsaved("hook", f"the {found.kind} of DDP's communication hook")
 
     @never_raises
-    def on_averaged_model_update(self, averaged: Any) -> None:
-        """Warn if the `AveragedModel` that is being updated is not checkpointed."""
-        if self._is_new_unsaved_object(averaged):
-            text = "the AveragedModel is not saved, so the average starts afresh after a resume"
-            self._warn_unsaved("average", text, "ema=averaged_model")
+    def warn_of_unsaved_objects(self) -> None:
+        """Warn about the objects in use that the search of the script's variables has missed."""
+        self.watch_new_objects()
+        untracked = self._untracked
+        for found, reason in self._found.unsaved:
+            category = "optimizer" if found.category == "module" else found.category
+            self._warn_unsaved(category, f"the {found.kind}", f" ({reason})")
+        instances = list(untracked.instances)
+        schedulers = [obj for obj in instances if isinstance(obj, lr_scheduler.LRScheduler)]
+        for scheduler in schedulers:
+            self._checked.update(torch_compat.nested_schedulers(scheduler)[1:])
+        in_use = [("scheduler", obj) for obj in schedulers if untracked.is_of_training(obj)]
+        for obj in filter(self._used.__contains__, instances):
+            in_use.append(("scaler" if isinstance(obj, GradScaler) else "average", obj))
+        # An optimizer that lives for one step has nothing to lose.
+        in_use += [("optimizer", obj) for obj, lasts in list(untracked.optimizers.items()) if lasts]
+        for category, obj in in_use:
+            if obj not in self._checked:
+                self._checked.add(obj)
+                if category != "optimizer" or not untracked.is_optimizer_saved(obj):
+                    self._warn_unsaved(category, f"the {type(obj).__name__}")
 
     @never_raises
-    def on_unsaved_optimizer_step(self, optimizer: Optimizer, step: int) -> None:
-        """Warn if an optimizer that is not checkpointed has state that a resume would lose.
+    def on_unsaved_optimizer_step(self, optimizer: torch.optim.Optimizer, step: int) -> None:
+        """Note the step of an optimizer that was not given to `track`, in this step of the loop."""
+        if threading.get_ident() == self._thread:
+            self._untracked.note_optimizer_step(optimizer, step)
 
-        Args:
-            optimizer: The optimizer that has just stepped.
-            step: The loop's step. An optimizer that lives for one step has nothing to lose.
-        """
-        if threading.get_ident() != self._thread or optimizer in self._checked:
-            return
-        first_step = self._first_steps.setdefault(optimizer, step)
-        if step == first_step:
-            return
-        self._checked.add(optimizer)
-        saved = {id(parameter) for parameter in self._state.named_parameters().values()}
-        for adapter in self._state.adapters.values():
-            groups = getattr(adapter.obj, "param_groups", ())
-            saved |= {id(parameter) for group in groups for parameter in group["params"]}
-        kind = type(optimizer).__name__
-        if any(id(p) not in saved for group in optimizer.param_groups for p in group["params"]):
-            text = f"an optimizer, {kind}, and the parameters that it trains are not saved"
-            self._warn_unsaved("optimizer", text, "other_model=module, other_optimizer=optimizer")
-        elif optimizer.state and not self._is_optimizer_state_saved(optimizer):
-            text = f"an optimizer of the model, {kind}, is not saved, so a resume loses its state"
-            self._warn_unsaved("optimizer", text, "another=optimizer")
-
-    def _is_optimizer_state_saved(self, optimizer: Optimizer) -> bool:
-        """Return True if a checkpointed object, such as a wrapper, holds this optimizer's state."""
-        _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
-        others = [a for a in self._state.adapters.values() if not isinstance(a, ModuleCheckpointer)]
-        states = [a.state_dict() for a in others if a.name not in self._state.loaders]
-        _, saved = serialize(states, "", objects=True, skipped=[])
-        return _data_pointers(tensors) <= _data_pointers(saved)
-
-    def _is_new_unsaved_object(self, value: Any) -> bool:
-        """Return True if an object is missing from checkpoints and has not been checked before."""
-        if value in self._checked:
-            return False
-        # Schedulers inside this one, as in a SequentialLR, need no warning of their own.
-        self._checked |= list(filter(_is_scheduler, _nested_stateful_objects([value]).values()))
-        self._checked.add(value)
-        return not self._is_saved(value)
-
-    def _is_saved(self, value: Any) -> bool:
-        roots = [*self._state.objects.values(), *self._state.modules.values()]
-        return id(value) in _nested_stateful_objects(roots)
-
-    def _warn_untracked_scheduler(self, description: str, optimizer: Any) -> None:
-        self._scheduler_checked.add(optimizer)
-        text = f"{description} is not saved, so the schedule starts afresh after a resume"
-        self._warn_unsaved("scheduler", text, "scheduler=scheduler")
-
-    def _warn_unsaved(self, category: str, problem: str, argument: str) -> None:
+    def _warn_unsaved(self, category: str, subject: str, reason: str = "") -> None:
         if category not in self.ignored_categories:
-            self._warn(category, f"{problem}. Give it to track: track(..., {argument})")
+            self._warn(
+                category,
+                f"{subject} is not saved{reason}, so it starts afresh after a resume. Give it to "
+                f"track: track(..., {_ARGUMENTS[category]})",
+            )
 
 
-def _is_scheduler(value: Any) -> bool:
-    return isinstance(value, lr_scheduler.LRScheduler)
-
-
-def _data_pointers(tensors: Iterable[Tensor]) -> set[int]:
-    return {local_shard(tensor).data_ptr() for tensor in tensors}
-
-
-def _nested_stateful_objects(roots: Iterable[Any]) -> dict[int, Any]:
-    """Return the given objects and all stateful objects nested in them, keyed by `id()`.
-
-    It tells whether a scheduler, for example, is saved as part of another object. Data sets are not
-    searched.
-    """
-    by_id: dict[int, Any] = {}
-    level = list(roots)
-    for _ in range(_MAX_SEARCH_DEPTH):
-        inner: list[Any] = []
-        for value in level:
-            by_id[id(value)] = value
-            if isinstance(value, nn.Module):
-                by_id |= {id(part): part for part in value.modules()}
-            if isinstance(value, Mapping):
-                inner += value.values()
-            elif isinstance(value, (list, tuple)):
-                inner += value[:_MAX_SEARCHED_ITEMS]
-            elif hasattr(value, "state_dict") or hasattr(value, "__dataclass_fields__"):
-                inner += getattr(value, "__dict__", {}).values()
-        level = inner
-    return by_id | {id(value): value for value in level}
+def _takes_epoch(value: Any) -> bool:
+    """Return True for a scheduler with torch's own `step(epoch)`, which computes it afresh."""
+    kinds = (lr_scheduler.LRScheduler, lr_scheduler.CosineAnnealingWarmRestarts)
+    return any(getattr(type(value), "step", None) is kind.step for kind in kinds)

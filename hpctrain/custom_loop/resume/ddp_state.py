@@ -62,7 +62,7 @@ class BucketOrder:
         Args:
             tracked: The objects that the script has given to `track`.
         """
-        if not self._can_be_restored(tracked):
+        if not self.can_be_restored(tracked):
             return []
         # The script may have destroyed its process group before the final checkpoint.
         if not self._rebuilt and dist.is_initialized():
@@ -97,7 +97,7 @@ class BucketOrder:
     def _named_parameters(self) -> dict[str, Tensor]:
         return {strip_wrapper_prefixes(n): p for n, p in self._ddp.module.named_parameters()}
 
-    def _can_be_restored(self, tracked: Iterable[object]) -> bool:
+    def can_be_restored(self, tracked: Iterable[object]) -> bool:
         """Return False if the backward pass that `restore` simulates could break DDP or a hook."""
         ddp = self._ddp
         if ddp.static_graph or torch_compat.ddp_option_that_bypasses_hooks(ddp):

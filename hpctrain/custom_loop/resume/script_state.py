@@ -20,6 +20,7 @@ from hpctrain.custom_loop.loader.resumable import ResumableLoader
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
+from hpctrain.custom_loop.resume.found_state import FOUND, FoundState
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
@@ -91,6 +92,7 @@ class ScriptCheckpointState:
             reshard_fsdp2_parameters(module)
         parameters = self.named_parameters().values()
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
+        self.sharded_parameters = sharded
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
         self.loader_wrappers: dict[str, Any] = {}
@@ -108,6 +110,13 @@ class ScriptCheckpointState:
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
         }
         self.rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
+        self.found = FoundState(self)
+        """Saves the schedulers, scalers and similar objects that the script has not given."""
+        for wrapper, order in zip(self.ddp_wrappers, self._bucket_orders, strict=True):
+            states = ddp_state.comm_hook_states(wrapper)
+            # A hook keeps its state by bucket, so it is of use only with the same buckets.
+            if states and order.can_be_restored(states):
+                self.found.adopt_hook_states(states)
 
     def _unwrap_loaders(self) -> None:
         """Replace each wrapper among the objects with its loader and its random generators."""
@@ -188,7 +197,7 @@ class ScriptCheckpointState:
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
-        return self._with_replicas(parts)
+        return self._with_replicas(parts) | {FOUND: self.found.state()}
 
     def _trained_names(self) -> set[str]:
         """Return the names of the models, the optimizers, and other modules that these train."""
@@ -234,6 +243,7 @@ class ScriptCheckpointState:
             or isinstance(adapter.obj, ResumableLoader)
             or adapter.obj.lookahead.states_to_repeat(in_use=0)
         }
+        expectations[FOUND] = RankConsistencySpec()
         for number, model in enumerate(self.models):
             equal: list[str] = []
             if model.is_attached:
@@ -259,7 +269,7 @@ class ScriptCheckpointState:
         Raises:
             ConfigError: The checkpoint holds an object that the script no longer gives.
         """
-        missing = current.keys() - stored.keys()
+        missing = current.keys() - stored.keys() - {FOUND}
         surplus = stored.keys() - current.keys()
         may_be_added = self.objects.keys() - self.loaders.keys()
         if surplus or missing - may_be_added:
@@ -275,9 +285,10 @@ class ScriptCheckpointState:
         for name in sorted(missing):
             self._warnings.warn(
                 "changed",
-                f"{name} was not given to track when the checkpoint was saved. It starts from the "
-                "state that the script has given it, and is saved from now on",
+                f"{name} was not given to track when the checkpoint was saved. Unless hpctrain had "
+                "found it by itself, it starts from the state that the script has given it",
             )
+        self.found.begin_resume(missing)
         current = {name: part for name, part in current.items() if name in stored}
         modules = [name for name in self.modules if name in current]
         reorderings = (describe_reordering(stored[name], current[name]) for name in modules)
@@ -323,6 +334,7 @@ class ScriptCheckpointState:
                 model.load_checkpoint_states(str(number), dict(parts), weights=not is_as_restored)
         if not is_as_restored:
             self._restore_optimizers(checkpoint, parts, at_batch=at_batch)
+        self.found.restore(parts.get(FOUND, State()), at_batch=at_batch)
         if not at_batch and not self._lacks_param_groups(parts):
             self._restored_fingerprint = self._fingerprint()
 
@@ -354,7 +366,8 @@ class ScriptCheckpointState:
 
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""
-        return json.dumps([order.save(self.objects.values()) for order in self._bucket_orders])
+        saved = [*self.objects.values(), *(found.obj for found in self.found.hooks)]
+        return json.dumps([order.save(saved) for order in self._bucket_orders])
 
     def restore_ddp_buckets(self, orders: str) -> None:
         """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""

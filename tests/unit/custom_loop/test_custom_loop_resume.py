@@ -209,25 +209,31 @@ def test_each_replica_resumes_with_its_local_state(tmp_path, loops):
     assert run_threads(2, lambda comm: rank_program(comm, "parts")) == expected
 
 
-def test_an_untracked_optimizer_causes_a_warning(tmp_path, capfd):
+def test_an_untracked_optimizer_is_saved(tmp_path, capfd):
     """Sharpness-aware minimization wraps an inner optimizer and omits it from its state."""
 
-    def rank_program(comm):
+    def rank_program(comm, out, steps):
         model = nn.Linear(4, 1, dtype=torch.float64)
+        for parameter in model.parameters():
+            nn.init.constant_(parameter, 0.1)
         plain = torch.optim.SGD([model.bias], lr=0.1)
         known, unknown = (
             torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9) for _ in range(2)
         )
         with attach(model, plain, comm=comm) as sync:
-            sync.track(out=tmp_path / "run", known=known)
-            for step in sync.steps(2):
+            sync.track(out=tmp_path / out, known=known)
+            for step in sync.steps(steps):
+                model.zero_grad()
                 inputs, targets = batch(step, slice(comm.rank, None, 2))
                 square(model(inputs), targets).backward()
                 for optimizer in (plain, known, unknown):
                     optimizer.step()
+        return model.weight.tolist()
 
-    run_threads(2, rank_program)
-    assert capfd.readouterr().err.count("SGD, is not saved") == 1
+    expected = run_threads(2, lambda comm: rank_program(comm, "whole", 4))
+    run_threads(2, lambda comm: rank_program(comm, "parts", 2))
+    assert run_threads(2, lambda comm: rank_program(comm, "parts", 4)) == expected
+    assert "is not saved" not in capfd.readouterr().err
 
 
 @pytest.mark.slow

@@ -15,9 +15,9 @@ import torch
 from torch.utils.data import DataLoader
 
 from hpctrain.control.stop_request import StopRequestWatcher
-from hpctrain.custom_loop.checks import instance_finder
+from hpctrain.custom_loop.resume import instance_finder
 from hpctrain.runs.resume_warnings import read_resume_warnings
-from tests.support.omitted_state import OMISSIONS, once
+from tests.support.omitted_state import OMISSIONS, Hidden, once
 from tests.support.prefetchers import Ahead, counted, inner, job
 from tests.support.resuming import Script
 
@@ -118,7 +118,7 @@ def test_the_class_of_a_tracked_loader_makes_ordinary_loaders(tmp_path):
         ("GradScaler", 6, None),
     ],
 )
-def test_an_untracked_object_that_is_first_used_late_causes_a_warning(
+def test_a_hidden_object_that_is_first_used_late_causes_a_warning(
     tmp_path, name, created_at, stop_at
 ):
     category, make, act = OMISSIONS[name]
@@ -127,14 +127,14 @@ def test_an_untracked_object_that_is_first_used_late_causes_a_warning(
         def batch(self, inputs, step):
             super().batch(inputs, step)
             if step == created_at:
-                self.extra = make(self)
+                self.extra = Hidden(make(self))
             if step >= 6:
-                act(self.extra, self)
+                act(self.extra.value, self)
 
     script = Late()
     script.given["scheduler"] = torch.optim.lr_scheduler.StepLR(script.optimizer, 1)
     if not created_at:
-        script.extra = make(script)
+        script.extra = Hidden(make(script))
     once(script, tmp_path, stop_at)
     ((reported, text),) = read_resume_warnings(tmp_path)
     assert (reported, name in text) == (category, True)

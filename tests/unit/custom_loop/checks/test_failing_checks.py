@@ -2,7 +2,7 @@
 
 import pytest
 
-from hpctrain.custom_loop.checks import guard
+from hpctrain.custom_loop.core import guard
 from hpctrain.transport.threads import run_threads
 from tests.support.resuming import Script, assert_exact
 
@@ -13,7 +13,6 @@ from tests.support.resuming import Script, assert_exact
     [
         "carried_numbers._find_running_loops",
         "non_resumable_loop_check._find_restarting_counter",
-        "untracked_state_check.InstanceFinder.find_new",
     ],
 )
 def test_a_failing_check_does_not_end_the_training(function, tmp_path, monkeypatch):

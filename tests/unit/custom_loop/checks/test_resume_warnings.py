@@ -13,28 +13,31 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.resume_warnings import ResumeWarnings, read_resume_warnings
 from hpctrain.runs.status_text import format_status
 from hpctrain.transport.threads import run_threads
-from tests.support.omitted_state import OMISSIONS, once, scaled_step, step
+from tests.support.omitted_state import OMISSIONS, Hidden, once, scaled_step, step
 from tests.support.resuming import Script, assert_exact, mlp
 
 pytestmark = pytest.mark.slow
 
 
 class Uses(Script):
-    """Has a further object, which `act(object, script)` uses after each batch."""
+    """Has a further object, which `act(object, script)` uses after each batch.
+
+    hpctrain cannot find the object, so it is saved only if it is given.
+    """
 
     def __init__(self, make, act, given=False, **options):
         super().__init__(given=options)
-        self.extra, self.act = make(self), act
+        self.extra, self.act = Hidden(make(self)), act
         if given:
-            self.given["extra"] = self.extra
+            self.given["extra"] = self.extra.value
 
     def batch(self, inputs, step):
         super().batch(inputs, step)
-        self.act(self.extra, self)
+        self.act(self.extra.value, self)
 
 
 @pytest.mark.parametrize("name", OMISSIONS)
-def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
+def test_an_object_that_cannot_be_found_causes_exactly_one_warning(name, tmp_path, capsys):
     category, make, act = OMISSIONS[name]
     once(Uses(make, act), tmp_path / "forgot", 3)
     ((reported, text),) = read_resume_warnings(tmp_path / "forgot")
@@ -51,7 +54,8 @@ def test_an_untracked_object_causes_exactly_one_warning(name, tmp_path, capsys):
 def test_an_untracked_optimizer_of_another_model_causes_a_warning(tmp_path):
     once(Uses(lambda s: torch.optim.SGD(nn.Linear(1, 1).parameters()), step), tmp_path)
     ((_, text),) = read_resume_warnings(tmp_path)
-    assert "SGD, and the parameters that it trains are not saved" in text
+    assert "SGD is not saved" in text
+    assert "other_model=module" in text
 
 
 class Wrapper:
@@ -91,7 +95,7 @@ def test_an_object_can_be_added_to_track_on_resume_as_the_warning_advises(tmp_pa
     once(Uses(make, act, True), tmp_path, 6)
     assert "extra was not given to track" in read_resume_warnings(tmp_path)[-1][1]
     once(last := Uses(make, act, True), tmp_path)
-    assert last.extra.n_averaged == 12 - 3
+    assert last.extra.value.n_averaged == 12 - 3
 
 
 def test_an_unknown_warning_category_is_refused():
