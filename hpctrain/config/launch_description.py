@@ -15,11 +15,17 @@ from hpctrain.runs.experiment.launch_record import Launch, describe_launch
 
 def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | None) -> Launch:
     """Describe a launch by its configuration, and by its script's arguments if it has a script."""
-    sections = redact_config(loaded.run.model_dump(include=RESULT_AFFECTING_SECTIONS))
-    text = json.dumps(sections, default=str)
-    checksum = hashlib.sha256(text.encode()).hexdigest()[:16]
-    entries = {"config_file": _find_user_file(loaded.source), "settings": checksum}
+    entries = {
+        "config_file": _find_user_file(loaded.source),
+        "settings": _compute_checksum(loaded, RESULT_AFFECTING_SECTIONS),
+        "subject": _compute_checksum(loaded, {"seed", "data", "model"}),
+    }
     return describe_launch(arguments).model_copy(update=entries)
+
+
+def _compute_checksum(loaded: LoadedConfig, sections: set[str]) -> str:
+    text = json.dumps(redact_config(loaded.run.model_dump(include=sections)), default=str)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _find_user_file(source: str) -> str:

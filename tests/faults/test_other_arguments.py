@@ -103,8 +103,10 @@ def fakes(tmp_path):
     Path(".venv/bin/activate").touch()
     fakes = FakePrograms(tmp_path / "fakes")
     program = f'{sys.executable} -m hpctrain run --out=runs/my train.py $(bash "$PWD/arguments")'
+    # With SLURM's other variables, Open MPI would look for a real srun.
+    hide = "unset $(compgen -e SLURM_ | grep -vxE 'SLURM_(JOB_ID|RESTART_COUNT)')"
     for launcher in ("srun", "mpirun"):
-        fakes.add(launcher, f"#!/bin/bash\nexec {program}\n")
+        fakes.add(launcher, f"#!/bin/bash\n{hide}\nexec {program}\n")
     return fakes
 
 
@@ -112,8 +114,9 @@ def test_the_minimal_slurm_script_continues_after_a_requeue(fakes, tmp_path):
     Path("arguments").write_text('echo --scratch "/local/$RANDOM$RANDOM"')
     fakes.add("scontrol")
     script = (JOBS / "minimal-slurm.sh").read_text()
-    assert fakes.run(script, tmp_path)[0] == EXIT_STOPPED
-    assert fakes.run(script, tmp_path, SLURM_RESTART_COUNT=1)[0] == 0
+    for restarts, expected in enumerate((EXIT_STOPPED, 0)):
+        code, output = fakes.run(script, tmp_path, HOME=tmp_path, SLURM_RESTART_COUNT=restarts)
+        assert code == expected, output
 
 
 @pytest.mark.parametrize("is_manual", [False, True])

@@ -27,6 +27,8 @@ class Launch(BaseModel, frozen=True):
     """The real path of the configuration file that the user has named, if any."""
     settings: str = ""
     """A checksum of the configuration's sections that affect the result, if there is one."""
+    subject: str = ""
+    """A checksum of its seed, its data and its model."""
     job: JobIdentity = JobIdentity()
 
     def complete_with(self, earlier: Launch) -> Launch:
@@ -35,7 +37,7 @@ class Launch(BaseModel, frozen=True):
         if self.arguments is None:
             kept["arguments"] = earlier.arguments
         if earlier.config_file and not self.config_file:
-            kept |= {"config_file": earlier.config_file, "settings": earlier.settings}
+            kept |= earlier.model_dump(include={"config_file", "settings", "subject"})
         return self.model_copy(update=kept)
 
     def describe(self) -> str:

@@ -76,15 +76,18 @@ def _list_unexplained(launch: Launch, earlier: Launch, folder: Path | None) -> l
     differences = []
     if launch.arguments is not None and earlier.arguments is not None:
         differences = list_differences(earlier.arguments, launch.arguments, folder)
-    is_other_file = launch.config_file not in ("", earlier.config_file)
-    # If the earlier file is gone, this may be the same one, renamed and edited.
-    if (
-        is_other_file
-        and launch.settings != earlier.settings
-        and os.path.exists(earlier.config_file)
-    ):
+    if _has_other_configuration(launch, earlier, is_named=folder is not None):
         differences.append(Difference("", [earlier.config_file], [launch.config_file]))
     return [each for each in differences if not launch.job.explains(each, earlier.job)]
+
+
+def _has_other_configuration(launch: Launch, earlier: Launch, *, is_named: bool) -> bool:
+    """Return True if two launches name different files that describe different trainings."""
+    # If the earlier file is gone, this may be the same one, renamed and edited.
+    if launch.config_file in ("", earlier.config_file) or not os.path.exists(earlier.config_file):
+        return False
+    # A user who names the run may continue it with other methods or another batch size.
+    return launch.subject != earlier.subject if is_named else launch.settings != earlier.settings
 
 
 def _is_other_task(launch: Launch, earlier: Launch, named_folder: Path | None) -> bool:

@@ -14,6 +14,8 @@ from hpctrain.launch.submit_options import SubmitRequest
 from hpctrain.runs.experiment import matching
 from hpctrain.runs.run_folder import RunFolder
 
+DIGITS = Path(__file__).resolve().parents[3] / "configs" / "digits.toml"
+
 
 @pytest.fixture(autouse=True)
 def working_directory(tmp_path, monkeypatch):
@@ -65,7 +67,7 @@ def test_two_configuration_files_of_one_name_get_two_runs():
     files = [Path(folder, "config.toml") for folder in "ab"]
     for seed, file in enumerate(files):
         file.parent.mkdir()
-        file.write_text(f"seed = {seed}")
+        file.write_text(f'base = "{DIGITS}"\nname = "config"\nseed = {seed}')
     assert [submit(config=file).out for file in files] == ["runs/config", "runs/config-2"]
-    files[0].write_text("seed = 7")
+    files[0].write_text(files[0].read_text().replace("seed = 0", "seed = 7"))
     assert submit(config=files[0], set=["lr.base=0.3"]).out == "runs/config"

@@ -19,6 +19,7 @@ from hpctrain.runs.experiment.launch_record import Launch, describe_launch, read
 from hpctrain.runs.experiment.stamped_folder import find_run_of_earlier_attempt
 from hpctrain.runs.run_folder import RunFolder
 
+DIGITS = Path(__file__).resolve().parents[3] / "configs" / "digits.toml"
 RUN = Path("runs/a")
 TOKENS = ["hf_" + letter * 20 + "123456" for letter in "AB"]
 
@@ -187,13 +188,14 @@ def test_the_option_continues_the_named_run_and_the_scripts_later_ones(monkeypat
 
 def test_a_configuration_continues_its_run_when_edited_but_not_that_of_another_file():
     def configure(name, text, *overrides):
-        Path(name).write_text(f'name = "x"\n{text}')
+        Path(name).write_text(f'base = "{DIGITS}"\nname = "x"\n{text}')
         return describe_configured_launch(load_config(name, overrides), None)
 
     store(configure("a.toml", "seed = 1"))
     assert continues(configure("a.toml", "seed = 2"))
     assert continues(configure("a.toml", "seed = 1", "lr.base=0.3"))
     assert continues(configure("longer.toml", "seed = 1\n[train]\nepochs = 99"))
+    assert continues(configure("faster.toml", "seed = 1\n[lr]\nbase = 0.3"))
     assert not continues(configure("b.toml", "seed = 2"))
 
     done = store(configure("a.toml", "", "seed=1"), Path("runs/x-001"), "complete")
