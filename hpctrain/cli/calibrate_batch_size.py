@@ -53,10 +53,16 @@ def calibrate(
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """
+    from hpctrain.cli.earlier_outputs import is_calibration
+    from hpctrain.cli.output_files import check_output_file
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
     from hpctrain.host.launcher_env import detect_launcher_from_env
-    from hpctrain.research.analysis.critical_batch_result import CriticalBatchOptions, LossTolerance
+    from hpctrain.research.analysis.critical_batch_result import (
+        RESULT_FILE,
+        CriticalBatchOptions,
+        LossTolerance,
+    )
     from hpctrain.research.analysis.critical_batch_search import find_critical_batch
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
@@ -68,6 +74,7 @@ def calibrate(
             f"{checkpoint} is not a run folder; give one that holds config.toml and checkpoints/, "
             "or one of its checkpoints"
         )
+    check_output_file(run / RESULT_FILE, is_calibration, is_named=False)
     loaded = load_run_config(run, set_ or [])
     # A single rank needs an extra backward pass to measure the noise, which "auto" avoids.
     is_alone = (detect_launcher_from_env().size or 1) == 1

@@ -44,6 +44,7 @@ def data(
     already exist are not downloaded again. To download through a proxy, use the environment
     variables http_proxy, https_proxy and no_proxy.
     """
+    from hpctrain.cli.output_files import check_output_file
     from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES, NOVELS_RECIPE
     from hpctrain.data.download import download, find_verified_download, resolve_download_url
     from hpctrain.data.file_io import DataSearchPath, compressed_name_variants
@@ -75,13 +76,12 @@ def data(
             print_escaped(f"{path}: already there, checksum correct", flush=True)
             continue
         # Downloads go into the first folder of the search path.
-        destination = DataSearchPath(search.folders[:1], search.chosen_by)
-        replaces = destination.first_existing_path([file.path])
+        # An earlier download would have had the right checksum.
+        check_output_file(search.folders[0] / file.path, lambda _: False, is_named=False)
         with exit_on_signals(), _progress_bar(Path(file.path).name, file.size_bytes) as advance:
             path = download(file, url, search.folders[0], advance)
-        note = "; it replaces a file with a wrong checksum" if replaces else ""
         size = format_bytes(file.size_bytes)
-        print_escaped(f"{path}: {size}, checksum correct{note}", flush=True)
+        print_escaped(f"{path}: {size}, checksum correct", flush=True)
     folder = search.folders[0]
     defaults = DataSearchPath.resolve("").folders
     if folder.resolve() not in [default.resolve() for default in defaults]:

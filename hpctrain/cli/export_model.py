@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import filecmp
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Annotated
@@ -34,6 +36,7 @@ def export(
     run_folder = checkpoint.path.parent.parent  # above checkpoints/
     pretrained = has_hf_config(run_folder)
     names_run = checkpoint.path != run  # False if the argument is the checkpoint itself
+    is_named = out is not None
     if out is None:
         # The export of a named checkpoint must not replace that of the run's final model.
         step_file = f"model-{checkpoint.path.name}.safetensors"
@@ -41,25 +44,23 @@ def export(
     elif pretrained and out.suffix != ".safetensors":
         out /= MODEL_FILE
     as_folder = pretrained and out.name == MODEL_FILE
-    enclosing = [out.parent, out.parent.parent] if as_folder else [out.parent]
-    if any((folder / manifest.MANIFEST_FILE).exists() for folder in enclosing):
-        raise UsageError(
-            f"{out} is inside a checkpoint's folder, which is deleted when newer checkpoints "
-            "replace it. Export to a path outside the checkpoint"
-        )
+    _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=names_run)
+    source, step = checkpoint.path, checkpoint.step
+    if names_run:
+        source, step = _find_newest_model(run_folder, source, step)
     try:
         if as_folder:
             copy_hf_files(run_folder, out.parent)
-        export_model(checkpoint.path, out)
+        export_model(source, out)
         if as_folder:
             export_adapter(run_folder, out.parent)
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
-    print_escaped(f"{out}: the model after step {checkpoint.step:,}")
-    if names_run and (final_step := read_last_step(run_folder)) > checkpoint.step:
+    print_escaped(f"{out}: the model after step {step:,}")
+    if names_run and (final_step := read_last_step(run_folder)) > step:
         print_to_stderr(
             f"warning: the run reached step {final_step:,}, but its newest good checkpoint "
-            f"is of step {checkpoint.step:,}: the exported model lacks the steps in between"
+            f"is of step {step:,}: the exported model lacks the steps in between"
         )
     if as_folder:
         print_escaped(f'from_pretrained("{out.parent}") loads it')
@@ -68,3 +69,43 @@ def export(
     if pretrained:
         command = f"hpctrain export {quote(str(run))} FOLDER"
         print_escaped(f"for from_pretrained, name a folder: {command}")
+
+
+def _find_newest_model(run: Path, checkpoint: Path, step: int) -> tuple[Path, int]:
+    """Return the final model file and its step if that is newer, or else the checkpoint's."""
+    from hpctrain.runs.model_export import MODEL_FILE, check_is_final
+    from hpctrain.runs.status import read_status
+    from hpctrain.runs.status_text import is_custom_loop_run
+
+    status = read_status(run)
+    has_model_file = (run / MODEL_FILE).is_file() and not is_custom_loop_run(run)
+    if has_model_file and status and status.state == "complete" and status.step > step:
+        return run / MODEL_FILE, status.step
+    check_is_final(run, step)
+    return checkpoint, step
+
+
+def _check_outputs(
+    run: Path, out: Path, *, as_folder: bool, is_named: bool, is_newest: bool
+) -> None:
+    """Refuse a model file `out`, or the files beside it in a folder, if they would do harm."""
+    from hpctrain.cli.earlier_outputs import is_export
+    from hpctrain.cli.output_files import check_output_file
+    from hpctrain.runs.checkpoint.manifest import MANIFEST_FILE
+    from hpctrain.runs.hf_model_files import ADAPTER_MODEL_FILE, PRETRAINED_DIR
+
+    enclosing = out.resolve().parents[: 2 if as_folder else 1]
+    if any((folder / MANIFEST_FILE).exists() for folder in enclosing):
+        raise UsageError(
+            f"{out} is inside a checkpoint's folder, which is deleted when newer checkpoints "
+            "replace it. Export to a path outside the checkpoint"
+        )
+    is_model = partial(is_export, run=run, is_newest=is_newest)
+    check_output_file(out, is_model, is_named=is_named, runs=[run])
+    # In the run's folder, and in that of an earlier model, the other files go with the model.
+    if not as_folder or out.exists() or out.parent.resolve() == run.resolve():
+        return
+    check_output_file(out.with_name(ADAPTER_MODEL_FILE), lambda file: False, is_named=False)
+    for source in (run / PRETRAINED_DIR).rglob("*"):
+        target = out.parent / source.relative_to(run / PRETRAINED_DIR)
+        check_output_file(target, partial(filecmp.cmp, source), is_named=False)

@@ -56,6 +56,8 @@ def diversity(
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
+    from hpctrain.cli.earlier_outputs import is_diversity_result
+    from hpctrain.cli.output_files import check_output_file
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
     from hpctrain.research.analysis.gradient_diversity import measure_gradient_diversity
@@ -72,6 +74,15 @@ def diversity(
         loaded = load_run_config(run, set_ or [])
     else:
         loaded = load_config(config, set_ or [])
+    if json_ is not None:
+        check_output_file(
+            json_,
+            is_diversity_result,
+            is_named=True,
+            runs=[run] if run else [],
+            settings=[loaded.tree],
+            inputs=[str(config)] if config else [],
+        )
 
     def measure_and_report(world: ProcessGroupInfo) -> None:
         result = measure_gradient_diversity(

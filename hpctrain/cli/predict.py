@@ -27,9 +27,12 @@ def predict(
         ),
     ],
     out: Annotated[
-        Path,
-        typer.Option(metavar="FILE", help="The .csv file to write; for arrays also .npy or .nc."),
-    ] = Path("predictions.csv"),
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="The .csv file to write; for arrays also .npy or .nc. Default: predictions.csv.",
+        ),
+    ] = None,
     best: Annotated[
         bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")
     ] = False,
@@ -59,9 +62,14 @@ def predict(
         raise UsageError("predict runs in one process: start it without mpirun or srun")
     from hpctrain.analysis.predict.predictions import write_predictions
     from hpctrain.analysis.predict.trained_model import check_configured_run, load_trained_model
+    from hpctrain.cli.earlier_outputs import is_predictions
+    from hpctrain.cli.output_files import check_output_file
 
-    config = load_run_config(check_configured_run(run), set_ or []).run
-    model = load_trained_model(run, config, "best" if best else "last", check=not no_check)
+    loaded = load_run_config(check_configured_run(run), set_ or [])
+    target = (out or Path("predictions.csv")).expanduser()
+    inputs = [source, *map(str.strip, source.split(","))]
+    check_output_file(target, is_predictions, is_named=bool(out), runs=[run], inputs=inputs)
+    model = load_trained_model(run, loaded.run, "best" if best else "last", check=not no_check)
     every_s = 2.0 if sys.stderr.isatty() else 30.0
     shown_s = time.monotonic()
 
@@ -71,6 +79,6 @@ def predict(
             shown_s = time.monotonic()
             print_to_stderr(f"{count:,} samples so far")
 
-    count = write_predictions(model, source, out.expanduser(), show_progress, keep or [])
+    count = write_predictions(model, source, target, show_progress, keep or [])
     noun = "samples" if count > 1 else "sample"
-    print_escaped(f"{out}: predictions for {count:,} {noun}")
+    print_escaped(f"{target}: predictions for {count:,} {noun}")

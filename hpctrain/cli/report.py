@@ -57,6 +57,9 @@ def report(
     from hpctrain.analysis.report.html_page import render_html_report
     from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
     from hpctrain.analysis.report.run_history import load_run_histories
+    from hpctrain.atomic_file import replace_atomically
+    from hpctrain.cli.earlier_outputs import is_report
+    from hpctrain.cli.output_files import check_output_file
     from hpctrain.errors import UsageError, WriteError
     from hpctrain.runs.find_runs import expand_run_folder_patterns
     from hpctrain.runs.text_escaping import escape_to_single_line
@@ -78,6 +81,7 @@ def report(
     if not out and (json or not page):
         return
     target = out or folders[0] / "report.html"
+    check_output_file(target, is_report, is_named=bool(out), runs=folders)
     if kind in (".csv", ".json"):
         rows = export_rows.build_metric_rows(histories, row_kind)
         text = export_rows.rows_to_csv(rows) if kind == ".csv" else export_rows.rows_to_json(rows)
@@ -87,7 +91,9 @@ def report(
         text = render_html_report(histories, configs, by)
         summary = f"page  {target}  ({format_bytes(len(text.encode()))}; opens in any browser)"
     try:
-        target.write_text(text, "utf-8")
+        # Writing in place would also change every hard link to the file.
+        with replace_atomically(target.resolve()) as temporary:
+            temporary.write_text(text, "utf-8")
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
     print_escaped(f"\n{escape_to_single_line(summary)}", file=sys.stderr if json else None)

@@ -28,6 +28,7 @@ from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 
 PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
+ADAPTER_MODEL_FILE = "adapter_model.safetensors"
 _CONFIG_FILE = "config.json"
 _ADAPTER_CONFIG_FILE = "adapter_config.json"
 _CONFIG_FILES = (_CONFIG_FILE, _ADAPTER_CONFIG_FILE)
@@ -121,10 +122,10 @@ def _save_adapter_config(module: Any, folder: Path) -> None:
         if parameter.requires_grad and parameter.data_ptr() not in saved
     ]
     if missing:
-        warn_user(
-            f"warning: the exported adapter will lack {len(missing)} trained tensor(s) of the base "
-            f"model, such as {missing[0]}. List their layers in peft's modules_to_save, or load "
-            "the whole model with hpctrain.load(RUN)"
+        raise UsageError(  # from_pretrained would load another model than the trained one
+            f"the adapter would lack {len(missing)} trained tensor(s) of the base model, such as "
+            f"{missing[0]}. List their layers in peft's modules_to_save, or load the whole model "
+            "with hpctrain.load(RUN)"
         )
 
 
@@ -139,7 +140,7 @@ def export_adapter(run_folder: Path, out: Path) -> None:
         names = json.loads(names_file.read_bytes())
         with safe_open(out / MODEL_FILE, "pt") as model:
             tensors = {key: model.get_tensor(name) for key, name in names.items()}
-        write_model_safetensors(tensors, out / "adapter_model.safetensors")
+        write_model_safetensors(tensors, out / ADAPTER_MODEL_FILE)
 
 
 def copy_hf_files(run_folder: Path, out: Path) -> None:

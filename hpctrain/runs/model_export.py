@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from hpctrain.atomic_file import replace_atomically
 from hpctrain.errors import DataError, warn_user
 from hpctrain.runs.checkpoint.atomic_io import fsync_folder, get_errno
+from hpctrain.runs.status import read_status
 from hpctrain.state import EXTRA, PER_RANK
 
 if TYPE_CHECKING:
@@ -22,27 +23,44 @@ BEST_MODEL_FILE = "best.safetensors"
 """The name of the best model's file in the run folder, if `evaluate.keep_best` is set."""
 
 
-def export_model(checkpoint: Path, out: Path) -> None:
+def export_model(source: Path, out: Path) -> None:
     """Write a checkpoint's model as a safetensors file for `module.load_state_dict`.
 
     Replicas and per-rank statistics are averaged, which gives the model that the run's last
     evaluation measured.
 
     Args:
-        checkpoint: A verified checkpoint folder.
+        source: A verified checkpoint folder, or a run's final model file.
         out: The file, which is written atomically.
 
     Raises:
-        DataError: The checkpoint holds no model, or holds FSDP1 shards.
+        DataError: The checkpoint holds no model, or only one rank's part of it.
         OSError: The file cannot be written.
     """
-    saved = read_model_tensors(checkpoint)
+    from hpctrain.runs.saved_model import SavedModel
+
+    saved = SavedModel.read(source) if source.is_file() else read_model_tensors(source)
     if non_tensors := sorted(saved.unpack_extra_state(None).keys() - saved.keys()):
         names = ", ".join(non_tensors[:3])
         warn_user(
             f"warning: {names} is left out of the file's keys: safetensors holds only tensors"
         )
     write_model_safetensors(saved, out)
+
+
+def check_is_final(run: Path, checkpoint_step: int) -> None:
+    """Refuse to take a checkpoint for the result of a run that was completed at a later step.
+
+    Raises:
+        DataError: The checkpoint is older.
+    """
+    status = read_status(run)
+    if status and status.state == "complete" and status.step > checkpoint_step:
+        raise DataError(
+            f"{run} was completed at step {status.step:,}, but has no model of that step: its "
+            f"newest good checkpoint is of step {checkpoint_step:,}. For that older model, give "
+            "`hpctrain export` the checkpoint's folder"
+        )
 
 
 def read_model_tensors(checkpoint: Path) -> SavedModel:
@@ -60,7 +78,10 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
             "it save model.state_dict() after its loop, or shard the model with fully_shard"
         )
     if name := state.counters.get(PER_RANK):
-        warn_user(f"warning: parameters such as {name} differ between ranks; these are rank 0's")
+        raise DataError(
+            f"{checkpoint}: parameters such as {name} differ between the ranks, as experts do, and "
+            "only the script can join them. Let it save the model after its loop"
+        )
     tensors = {
         name.partition(".")[2]: placed.tensor  # without "param." or "buffer."
         for name, placed in state.tensors.items()

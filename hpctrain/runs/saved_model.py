@@ -26,7 +26,8 @@ from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.params.state_serialization import deserialize, serialize
 from hpctrain.runs.checkpoint.atomic_io import raise_transient_read_errors
 
-_METADATA_KEY = "hpctrain"
+METADATA_KEY = "hpctrain"
+"""It also tells a file of hpctrain from one that a script has saved."""
 _MAX_METADATA_BYTES = 90_000_000
 """safetensors refuses a header of more than 100 MB."""
 
@@ -64,7 +65,7 @@ class SavedModel(dict[str, Tensor]):
         try:
             saved = cls(safetensors.torch.load_file(file))
             with safe_open(file, "pt") as opened:
-                content = json.loads((opened.metadata() or {}).get(_METADATA_KEY, "{}"))
+                content = json.loads((opened.metadata() or {}).get(METADATA_KEY, "{}"))
             if "probe" in content:
                 saved.probe = TypeAdapter(OutputProbe).validate_python(content["probe"])
             if "extra" in content:
@@ -92,7 +93,7 @@ class SavedModel(dict[str, Tensor]):
                     "warning: the model's extra state is too large for the model file, and is "
                     "left out; keep its tensors with register_buffer"
                 )
-        return {_METADATA_KEY: json.dumps(content)} if content else {}
+        return {METADATA_KEY: json.dumps(content)}
 
     def unpack_extra_state(self, current: Mapping[str, Any] | None) -> dict[str, Any]:
         """Return the entries of `state_dict()` that are not tensors.
@@ -118,7 +119,7 @@ def read_best_entry(file: Path) -> dict[str, Any] | None:
         # safetensors would map the whole file, and hide the cause of an error.
         length = min(int.from_bytes(opened.read(8), "little"), 2 * _MAX_METADATA_BYTES)
         metadata = json.loads(opened.read(length)).get("__metadata__", {})
-        return dict(json.loads(metadata.get(_METADATA_KEY, "{}")).get("best", {}))
+        return dict(json.loads(metadata.get(METADATA_KEY, "{}")).get("best", {}))
     return None
 
 

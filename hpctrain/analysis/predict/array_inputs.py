@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import closing
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
@@ -73,11 +72,6 @@ class ArrayInputs:
         if timeline and all(self.inspection.main.list_times()):
             self._times = timeline.times
         self._bounds = np.array([0, *self._find_interruptions(), self.n_rows])
-
-    def list_files(self) -> list[Path]:
-        """Return the files that are read."""
-        inputs = self.inspection.series["inputs"]
-        return [header.path for series in inputs for header in series.files.headers]
 
     def find_rows(self, stored_rows: np.ndarray) -> np.ndarray:
         """Return the places of stored rows in the order of time, in which a forecast reads them."""

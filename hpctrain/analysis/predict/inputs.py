@@ -196,6 +196,7 @@ def _encode_categories(
     is_typed = column.dtype.kind in "biuf" or {*known} == {"False", "True"}
     texts = categorical.match_categories(column, known, by_value=is_typed or by_value is not None)
     unknown = texts[~texts.isin([*known, ""])]
+    _check_spelling(path, column.name, unknown, known)
     if len(unknown) and column.name not in warned:
         warned.add(column.name)
         listed = ", ".join(known[:_MAX_LISTED])
@@ -210,6 +211,21 @@ def _encode_categories(
     encoded_NK[~texts.isin(known).to_numpy(bool)] = 0
     encoded_NK[(texts == "").to_numpy(bool)] = np.nan
     return encoded_NK
+
+
+def _check_spelling(path: Path, name: str, unknown: Any, known: list[str]) -> None:
+    """Refuse a known category in other case or spacing, which would count as an unknown one."""
+
+    def simplify(text: str) -> str:
+        return "".join(text.casefold().split())
+
+    spellings = {simplify(text): text for text in known} if len(unknown) else {}
+    for row, text in unknown.drop_duplicates().items():
+        if trained := spellings.get(simplify(text)):
+            raise DataError(
+                f'{path}: {name} holds "{text}" in row {row}, but training knew "{trained}". Spell '
+                "it as in training, or rename it if it is another category"
+            )
 
 
 def _parse_numbers(path: Path, column: Any) -> np.ndarray:

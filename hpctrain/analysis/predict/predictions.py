@@ -103,14 +103,11 @@ def write_predictions(
     suffixes = [".csv", ".npy", ".nc"] if isinstance(model.run.data, ItemSource) else [".csv"]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
-    _check_not_an_input(out, [Path(source).expanduser()])
     count = 0
 
     def predict_all() -> Iterator[_Result]:
         nonlocal count
         for batch, values, probabilities in _predict_batches(model, source, batches):
-            if batch.arrays and not count:
-                _check_not_an_input(out, batch.arrays.list_files())
             yield batch, values, probabilities
             count += len(batch.keys)
             on_progress(count)
@@ -127,11 +124,6 @@ def write_predictions(
     except OSError as error:
         raise make_write_error(out, error) from None
     return count
-
-
-def _check_not_an_input(out: Path, inputs: list[Path]) -> None:
-    if out.exists() and any(path.exists() and out.samefile(path) for path in inputs):
-        raise UsageError(f"--out {out}: this is the input; name another file")
 
 
 def _in_input_layout(results: Iterator[_Result]) -> Iterator[_Result]:

@@ -22,7 +22,12 @@ from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.data_description import DataDescription, read_data_description
 from hpctrain.runs.find_runs import suggest_nearby_runs
-from hpctrain.runs.model_export import BEST_MODEL_FILE, MODEL_FILE, read_model_tensors
+from hpctrain.runs.model_export import (
+    BEST_MODEL_FILE,
+    MODEL_FILE,
+    check_is_final,
+    read_model_tensors,
+)
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run
@@ -95,24 +100,28 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
         module = run.model.rebuild(data.spec)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
-        _load_state(folder, module, saved)
+        missing = _load_state(folder, module, saved)
         module.eval()
-    if check and saved.probe:
-        _check_probe(folder, module, saved.probe)
+    is_confirmed = bool(check and saved.probe and _check_probe(folder, module, saved.probe))
+    if missing and check and not is_confirmed:
+        raise DataError(
+            f"{folder}: the model file lacks the extra state {missing[0]}, so the model may not be "
+            "the trained one. `hpctrain export` writes the last model with it. To use its initial "
+            "value, pass --no-check, or check=False in Python"
+        )
     return TrainedModel(run, data, module)
 
 
-def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> None:
+def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> list[str]:
+    """Load the weights; return the names of the extra state that keeps its initial value."""
     current = module.state_dict()
+    missing = []
     try:
         state = saved.unpack_extra_state(current) | saved
         for name, own in current.items():
             if not isinstance(own, Tensor) and name not in state:
                 state[name] = own
-                warn_user(
-                    f"warning: {folder}: the model file lacks the extra state {name}, which keeps "
-                    "its initial value; `hpctrain export` writes the last model with it"
-                )
+                missing.append(name)
             is_complex = isinstance(own, Tensor) and own.is_complex()
             if is_complex and name in state and not state[name].is_complex():
                 state[name] = torch.view_as_complex(state[name])
@@ -123,10 +132,14 @@ def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> None:
         module.load_state_dict(state)
     except (RuntimeError, ValueError) as error:
         raise DataError(f"{folder}: its weights do not fit the model any more: {error}") from None
+    return missing
 
 
-def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> None:
-    """Raise DataError if the rebuilt model computes something else than the trained one did."""
+def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> bool:
+    """Raise DataError if the rebuilt model computes something else than the trained one did.
+
+    Returns False if they cannot be compared.
+    """
     try:
         deviation = probe.measure_deviation(module)
     except Exception as error:  # the user's code, which may need a GPU
@@ -135,7 +148,7 @@ def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> None:
             f"warning: {folder}: the model could not be compared with the trained one, because "
             f"{cause}"
         )
-        return
+        return False
     if deviation > probe.tolerance:
         raise DataError(
             f"{folder}: the rebuilt model is not the trained one: its outputs for a probe input "
@@ -144,6 +157,7 @@ def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> None:
             "with register_buffer or get_extra_state, and train again. To use it as it is, pass "
             "--no-check, or check=False in Python"
         )
+    return True
 
 
 def _read_weights(folder: Path, weights: str) -> SavedModel:
@@ -154,7 +168,9 @@ def _read_weights(folder: Path, weights: str) -> SavedModel:
         raise UsageError(f"{folder} has no best model; only a run with evaluate.keep_best has one")
     status = read_status(folder)
     if weights == "last" and not (file.is_file() and status and status.state == "complete"):
-        return read_model_tensors(find_checkpoint_at_path(folder).path)
+        checkpoint = find_checkpoint_at_path(folder)
+        check_is_final(folder, checkpoint.step)
+        return read_model_tensors(checkpoint.path)
     return SavedModel.read(file)
 
 

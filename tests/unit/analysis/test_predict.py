@@ -308,7 +308,7 @@ def train_features(tmp_path, monkeypatch):
     return train_with
 
 
-def test_unsaved_features_and_extra_state_are_rebuilt(train_features, tmp_path, capsys):
+def test_unsaved_features_and_extra_state_are_rebuilt(train_features, tmp_path):
     result = train_features()
     run, y = result.folder, np.load(tmp_path / "y.npy")
 
@@ -325,8 +325,14 @@ def test_unsaved_features_and_extra_state_are_rebuilt(train_features, tmp_path, 
         assert (tmp_path / "again").read_bytes() == (run / "model.safetensors").read_bytes()
 
     save_file(load_file(run / "model.safetensors"), run / "model.safetensors")  # as 0.4.0 wrote it
-    assert hpctrain.load(run).statistics["steps"] == 0
-    assert "lacks the extra state" in capsys.readouterr().err
+    with pytest.raises(DataError, match="lacks the extra state"):
+        hpctrain.load(run)
+    assert hpctrain.load(run, check=False).statistics["steps"] == 0
+    probed = SavedModel.read(run / "best.safetensors")
+    probed.extra_text = ""  # as if it had been too large, which the probe shows to matter
+    write_model_safetensors(probed, run / "best.safetensors")
+    with pytest.raises(DataError, match="is not the trained one"):
+        hpctrain.load(run, weights="best")
     CliRunner().invoke(app, ["export", str(run)], catch_exceptions=False)
     assert rmse() == expected
     (run / "model.safetensors").unlink()

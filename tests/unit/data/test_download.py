@@ -97,12 +97,15 @@ def stall(handler):
     handler.server.closing.wait(30)
 
 
-def test_a_file_is_downloaded_once_and_a_damaged_one_again(server, data):
+def test_a_file_is_downloaded_once_and_a_differing_one_is_not_replaced(server, data):
     assert data("set")[0] == 0
     assert data("set") == (0, f"{TARGET.absolute()}: already there, checksum correct\n")
     assert server.requests == ["/a"]
     TARGET.write_bytes(CONTENT[:-1] + b"x")
-    assert "replaces a file with a wrong checksum" in data("set")[1]
+    assert data("set")[0] == 2
+    assert TARGET.read_bytes() == CONTENT[:-1] + b"x"
+    TARGET.unlink()
+    assert data("set")[0] == 0
     assert TARGET.read_bytes() == CONTENT
     assert files() == [str(TARGET)]
     Path("plain").touch()
@@ -123,7 +126,7 @@ def test_downloads_go_to_the_folder_that_training_searches(data, monkeypatch):
     assert files() == ["other/set/a.txt", "site/set/a.txt"]
 
 
-def test_a_damaged_copy_that_shadows_a_good_one_is_replaced(data, monkeypatch):
+def test_an_empty_copy_that_shadows_a_good_one_is_replaced(data, monkeypatch):
     assert data("set")[0] == 0
     monkeypatch.setenv("HPCTRAIN_DATA", "site")
     assert "already there" in data("set")[1]
@@ -182,12 +185,12 @@ def test_a_failed_download_keeps_the_existing_file(answer, message, server, data
         monkeypatch.setattr(download, "TIMEOUT_S", 0.2)
     server.answer = answer
     TARGET.parent.mkdir()
-    TARGET.write_bytes(b"old")
+    TARGET.touch()  # any other file is refused before the download
     code, output = data("set")
     assert code == 65
     assert message in output
     assert files() == [str(TARGET)]
-    assert TARGET.read_bytes() == b"old"
+    assert TARGET.read_bytes() == b""
 
 
 def test_a_full_disk_leaves_no_partial_file(data, monkeypatch):

@@ -342,6 +342,9 @@ def test_peft_loads_the_trained_adapter(model):
         loaded = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
         torch.testing.assert_close(loaded(TOKENS).logits, trained)
     assert run_command_line(["export", "run", "gpt"]) == 2  # it holds a whole model
+    assert run_command_line(["export", "run", "exported"]) == 0
+    hpctrain.load("run", weights="best").save_pretrained("own")
+    assert run_command_line(["export", "run", "own"]) == 2  # the user's adapter
 
 
 def test_several_adapters_get_a_warning_with_the_remedy(monkeypatch):
@@ -353,12 +356,13 @@ def test_several_adapters_get_a_warning_with_the_remedy(monkeypatch):
 
 
 @pytest.mark.parametrize("model", [added_adapter, saved_norm, unfrozen_norm])
-def test_trained_parameters_outside_the_adapter_get_a_warning(model, monkeypatch):
+def test_no_adapter_is_written_that_lacks_trained_parameters(model, monkeypatch):
     warnings = []
     monkeypatch.setattr("hpctrain.runs.hf_model_files.warn_user", warnings.append)
     train(model, TEXT)
     assert len(warnings) == (model is unfrozen_norm)
     assert all("lack 2 trained" in text and "ln_f.weight" in text for text in warnings)
+    assert any(Path("run").rglob("adapter*")) == (model is not unfrozen_norm)
 
 
 def test_a_lora_run_does_not_overwrite_an_unrelated_config_json():

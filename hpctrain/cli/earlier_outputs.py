@@ -1,0 +1,82 @@
+"""Recognizes the files that each command writes, so that it may write them again."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from hpctrain.cli.output_files import is_run_folder
+from hpctrain.runs.model_export import BEST_MODEL_FILE, MODEL_FILE
+from hpctrain.runs.status_text import is_custom_loop_run
+
+_HEAD_BYTES = 2**16
+
+
+def is_report(file: Path) -> bool:
+    """Return True for a page or for rows that `report` has written."""
+    head = _read_head(file)
+    has_rows = head.startswith((b"run,", b'[\n{"run": ')) or head in (b"\n", b"[\n\n]\n")
+    return has_rows or b"<p>Written by hpctrain report" in head
+
+
+def is_predictions(file: Path) -> bool | None:
+    """Return True for a file that `predict` has written; None for .npy, which bears no mark."""
+    suffix = file.suffix.lower()
+    if suffix == ".npy":
+        return None
+    if suffix == ".nc":
+        return _read_netcdf_source(file).startswith("hpctrain ")
+    return _read_head(file).startswith((b"row,", b"file,class,probability"))
+
+
+def is_diversity_result(file: Path) -> bool:
+    """Return True for the JSON file of `diversity`."""
+    return b'"grad_erank_samples"' in _read_head(file)
+
+
+def is_calibration(file: Path) -> bool:
+    """Return True for the JSON file of `calibrate`."""
+    return b'"branches"' in _read_head(file)
+
+
+def is_export(file: Path, run: Path, *, is_newest: bool) -> bool:
+    """Return True for a model file that an export of `run` may write again.
+
+    Args:
+        file: The file, without links in its path.
+        run: The run whose model is exported.
+        is_newest: False if the user has chosen a checkpoint, which may be older than the model.
+    """
+    from safetensors import SafetensorError, safe_open
+
+    from hpctrain.runs.saved_model import METADATA_KEY
+
+    try:
+        with safe_open(file, "pt") as opened:
+            metadata = opened.metadata() or {}
+    except (OSError, SafetensorError):
+        metadata = {}
+    if not is_run_folder(file.parent) or file.name not in (MODEL_FILE, BEST_MODEL_FILE):
+        return metadata.get("format") == "pt"
+    if file != run.resolve() / MODEL_FILE:
+        return False
+    if is_custom_loop_run(run):  # the script may have saved a model of its own under this name
+        return METADATA_KEY in metadata
+    return is_newest
+
+
+def _read_head(file: Path) -> bytes:
+    try:
+        with open(file, "rb") as opened:
+            return opened.read(_HEAD_BYTES)
+    except OSError:
+        return b""
+
+
+def _read_netcdf_source(file: Path) -> str:
+    try:
+        import netCDF4
+
+        with netCDF4.Dataset(file) as dataset:
+            return str(getattr(dataset, "source", ""))
+    except (ImportError, OSError):
+        return ""
