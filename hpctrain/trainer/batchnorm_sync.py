@@ -7,18 +7,17 @@ a step, as in the checks at the start, the layers stay local.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 import numpy as np
 
+from hpctrain.data.spec import DataSets
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.sync_batchnorm import TorchSyncBatchNorms
+from hpctrain.params.flat import FlatModel
 from hpctrain.state import Counter, State
-
-if TYPE_CHECKING:
-    from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.communicator import Communicator
 
 _PADDING_SAMPLES = 2
 """Other layers of the model, such as ordinary batch normalization, may refuse a single sample."""
@@ -30,16 +29,28 @@ class BatchNormSync:
     It does nothing for a model without such layers.
 
     Args:
-        ctx: The run's components.
+        flat: The model.
+        data: The run's datasets.
+        comm: The ranks of this replica.
+        preserve_state: Returns a context that restores the model's buffers and the RNG state.
         stored: The scalars of the resumed checkpoint, if there is one.
     """
 
     grad_scale = 1.0
     """Always 1, because a step weights the loss itself."""
 
-    def __init__(self, ctx: TrainingContext, stored: dict[str, State] | None) -> None:
-        self._ctx = ctx
-        self._norms = TorchSyncBatchNorms(ctx.flat.module, ctx.replicas.replica_comm)
+    def __init__(
+        self,
+        flat: FlatModel,
+        data: DataSets,
+        comm: Communicator,
+        preserve_state: Callable[[], AbstractContextManager[None]],
+        stored: dict[str, State] | None,
+    ) -> None:
+        self._flat = flat
+        self._spec = data.spec
+        self._comm = comm
+        self._norms = TorchSyncBatchNorms(flat.module, comm)
         if stored is not None:
             self._norms.load_counters(stored.get("order", State()).counters)
         self.loss_weight = 1.0
@@ -47,9 +58,9 @@ class BatchNormSync:
         self._is_in_step = False
         if self._norms.communicates:
             self._norms.convert(self, lambda: self._is_in_step)
-            with ctx.preserve_rng_and_buffers():
-                rows = np.arange(min(_PADDING_SAMPLES, len(ctx.data.train)))
-                self._padding = ctx.data.train.batch(rows, epoch=0)
+            with preserve_state():
+                rows = np.arange(min(_PADDING_SAMPLES, len(data.train)))
+                self._padding = data.train.batch(rows, epoch=0)
 
     @property
     def counters(self) -> dict[str, Counter]:
@@ -66,22 +77,21 @@ class BatchNormSync:
             yield 0
             return
         most_passes = np.array([n_passes])
-        self._ctx.replicas.replica_comm.allreduce(most_passes, "max")
+        self._comm.allreduce(most_passes, "max")
         self._is_in_step = True
         try:
             yield int(most_passes[0]) - n_passes
         finally:
             self._is_in_step = False
 
-    def pass_padding(self) -> None:
+    def pass_padding(self, autocast: AbstractContextManager[None]) -> None:
         """Make a forward and a backward pass that change no statistics and no gradients.
 
         Collective over the replica.
         """
-        ctx = self._ctx
-        inputs, targets = (part.to(ctx.device) for part in self._padding)
+        inputs, targets = (part.to(self._flat.device) for part in self._padding)
         self.loss_weight = 0.0
-        with ctx.autocast():
-            loss_B, _ = per_sample_loss(ctx.flat.module, ctx.spec, inputs, targets)
+        with autocast:
+            loss_B, _ = per_sample_loss(self._flat.module, self._spec, inputs, targets)
         (0.0 * loss_B.sum()).backward()
         self.loss_weight = 1.0

@@ -99,7 +99,7 @@ class StepRunner(ABC):
         micro_batches = ctx.measurement.begin_step(ctx.clock.step, batch)
         with ctx.batchnorm_sync.synchronize_passes(len(micro_batches)) as n_missing:
             for _ in range(n_missing):
-                ctx.batchnorm_sync.pass_padding()
+                ctx.batchnorm_sync.pass_padding(ctx.autocast())
             # The passes of a regularizer and those on padding must not count.
             ctx.unused_params.clear_used_flags()
             if not micro_batches:  # this rank still takes part in the exchange, with zeros

@@ -134,7 +134,9 @@ class TrainingContext:
             )
         self.single_samples = SingleSampleCheck(flat, data, train, self.preserve_rng_and_buffers)
         self.clock, sampler = self._build_clock_and_sampler(train, stored)
-        self.batchnorm_sync = BatchNormSync(self, stored)
+        self.batchnorm_sync = BatchNormSync(
+            flat, data, inside, self.preserve_rng_and_buffers, stored
+        )
         self.measurement = self._build_grad_noise_monitor()
         self.batch_controller = self._build_batch_controller(train)
         micro_batch = config.batch.micro_for(comm.size)
