@@ -129,7 +129,8 @@ def _sample_attributes(
     if not isinstance(dataset, Sized):
         return
     attributes = getattr(dataset, "__dict__", {})
-    if type(classes := attributes.get("classes")) in _SEQUENCES:
+    classes: Any = attributes.get("classes")
+    if type(classes) in _SEQUENCES:
         yield Column(f"{name}.classes", len(classes), sorted(map(str, classes))[:_ROWS])
     n_samples = len(dataset)
     used = _find_used_names(type(dataset))

@@ -22,6 +22,7 @@ from torch.utils.data import (
 
 import hpctrain
 from hpctrain.custom_loop.loader.data_sketch import describe_difference, sketch_data
+from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import LoopCheckpoints
 from hpctrain.errors import DataError, UsageError
 from hpctrain.runs.resume_warnings import read_resume_warnings
@@ -179,6 +180,16 @@ def test_other_rows_are_refused_on_another_world_size_too(tmp_path):
     job(tmp_path, lambda _: X, ranks=2, stop=True)
     with pytest.raises(DataError):
         job(tmp_path, lambda _: X[SORTED])
+
+
+@pytest.mark.slow
+def test_a_checkpoint_without_a_sketch_is_compared_by_its_length(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(DataChangeCheck, "checkpoint_entries", lambda self: {})
+        job(tmp_path, lambda _: X, stop=True)
+    with pytest.raises(DataError, match="had 24 samples and now has 23"):
+        job(tmp_path, lambda _: X[1:])
+    assert job(tmp_path, lambda _: X[SORTED])
 
 
 class Augmented(TensorDataset):
