@@ -15,6 +15,7 @@ from pathlib import PurePath
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset
 
@@ -24,6 +25,12 @@ from hpctrain.data.value_summary import MAX_VALUES, Summary, pick_rows, summariz
 
 _MAX_LISTED_VALUES = 1 << 20
 """The longest Python list that is converted to an array."""
+_VALUES_PER_ARROW_ROW = 1 << 14
+"""The assumed size of a Hugging Face dataset's row, which may hold an image."""
+_PLAIN_DTYPES = (
+    torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64,
+    torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64, torch.complex128,
+)  # fmt: skip
 
 
 def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
@@ -35,6 +42,16 @@ def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
         dataset = dataset.dataset
     if not isinstance(dataset, Sized):
         return {}
+
+    def pick(values_per_row: int) -> np.ndarray:
+        picked: np.ndarray = rows[pick_rows(len(rows), values_per_row)]
+        for indices in selections:
+            picked = np.array([int(indices[row]) for row in picked.tolist()])
+        return picked
+
+    if type(dataset).__module__ == "datasets.arrow_dataset":
+        columns = _read_numeric_columns(dataset, pick(_VALUES_PER_ARROW_ROW))
+        return {f"field {name}": summarize_values(columns[name], len(rows)) for name in columns}
     attributes = getattr(dataset, "__dict__", {})
     if isinstance(dataset, TensorDataset):
         stored = {f"tensors[{n}]": tensor for n, tensor in enumerate(attributes.get("tensors", ()))}
@@ -44,11 +61,24 @@ def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
     for name, value in stored.items():
         array = _as_array(value, len(dataset))
         if array is not None:
-            picked = rows[pick_rows(len(rows), math.prod(array.shape[1:]))]
-            for indices in selections:
-                picked = np.array([int(indices[row]) for row in picked.tolist()])
-            summaries[name] = summarize_values(_to_numpy(array[picked]), len(rows))
+            values = _to_numpy(array[pick(math.prod(array.shape[1:]))])
+            summaries[name] = summarize_values(values, len(rows))
     return summaries
+
+
+def _read_numeric_columns(dataset: Any, rows: np.ndarray) -> dict[str, np.ndarray]:
+    """Return the numbers in some rows of a Hugging Face dataset, without applying its transform."""
+    columns = dataset.format["columns"]
+    table = dataset.with_format("arrow", columns=columns)[rows.tolist()]
+    found = {}
+    for name in columns:
+        column = table[name].combine_chunks()
+        while hasattr(column, "values") and hasattr(column, "flatten"):  # lists, such as tokens
+            column = column.flatten()
+        values = column.to_numpy(zero_copy_only=False)
+        if values.dtype.kind in "biuf":
+            found[name] = values
+    return found
 
 
 def _summarize_orders(attributes: dict[str, Any], n_items: int) -> dict[str, Summary]:
@@ -79,11 +109,13 @@ def _as_array(value: Any, n_items: int) -> np.ndarray | Tensor | None:
     if isinstance(value, list) and len(value) == n_items <= _MAX_LISTED_VALUES:
         if all(isinstance(entry, str | PurePath) for entry in value):
             # The folder of a file changes when the data are staged.
-            value = [zlib.crc32(os.fsencode(os.path.basename(entry))) for entry in value]
+            names = (os.path.basename(entry).encode(errors="replace") for entry in value)
+            value = [zlib.crc32(name) for name in names]
         if all(isinstance(entry, int | float | np.number) for entry in value):
             value = np.array(value)
     if type(value) is Tensor:
-        is_plain = not (value.is_sparse or value.is_sparse_csr or value.is_nested or value.is_meta)
+        is_plain = value.dtype in _PLAIN_DTYPES and value.layout == torch.strided
+        is_plain &= not (value.is_nested or value.is_meta)
     else:
         is_plain = isinstance(value, np.ndarray) and value.dtype.kind in "biufc"
     return value if is_plain and value.shape[:1] == (n_items,) else None

@@ -111,7 +111,7 @@ def _find_changes_without_summaries(
     return parts + [
         f"values of data.{key}"
         for key in rewritten
-        if _has_one_encoding(saved.data, key) and _has_one_encoding(ctx.config.data, key)
+        if _name_fixed_encoding(saved.data, key) == _name_fixed_encoding(ctx.config.data, key) != ""
         if key in before.files and has_other_bytes(before.files[key], now.files[key])
     ]
 
@@ -138,8 +138,10 @@ def _has_other_means(ctx: TrainingContext, saved: config.Source) -> bool:
     return bool((np.abs(mean_D - saved.mean) > _ROUNDING_OF_MEANS * np.array(saved.std)).any())
 
 
-def _has_one_encoding(source: config.Source, key: str) -> bool:
-    """Return True if the same samples give the same bytes whenever a key's file is written."""
+def _name_fixed_encoding(source: config.Source, key: str) -> str:
+    """Name the format of a key's file if it has only one way to store samples, else return ""."""
     if isinstance(source, config.ArrayFiles):
-        return source.list_arrays().get(key, "").endswith(".npy")
-    return isinstance(source, config.Idx | config.Text)
+        return "npy" if source.list_arrays().get(key, "").endswith(".npy") else ""
+    if isinstance(source, config.Text):
+        return source.tokens + (Path(getattr(source, key)).suffix if source.has_token_ids else "")
+    return "idx" if isinstance(source, config.Idx) else ""

@@ -60,6 +60,8 @@ class ArrayInputs:
         self.inspection = inspect_variables(here, self._names, predicts=True)
         variables = self.inspection.variables["inputs"]
         check_equal_lengths(as_list(self._names["inputs"]), variables)
+        if self.inspection.mismatches and self.inspection.fields.is_paired:
+            raise DataError(self.inspection.mismatches[0])
         if isinstance(model.run.data, ArrayFiles):
             for text in self.inspection.warnings.values():
                 warn_user(f"warning: {text}")

@@ -48,6 +48,8 @@ class Fields:
     """The index of the input that defines the order of the rows."""
     unobserved: str = ""
     """The points of a target sample that never had a value, from `encode_mask`."""
+    is_paired: bool = False
+    """True if the coordinates paired all training arrays, as `predict` then expects of new ones."""
 
     def to_json(self) -> dict[str, Any]:
         """Return JSON data that hold each axis once, however many variables share it."""

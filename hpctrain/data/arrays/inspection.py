@@ -19,7 +19,7 @@ from hpctrain.data.arrays.fields import Fields
 from hpctrain.data.arrays.headers import Header, read_headers
 from hpctrain.data.arrays.implied_gaps import settle_implied_gaps
 from hpctrain.data.arrays.layout import Layout
-from hpctrain.data.arrays.point_pairing import find_grid_mismatch
+from hpctrain.data.arrays.point_pairing import find_grid_mismatch, find_mismatch_in_samples
 from hpctrain.data.arrays.row_axis import RowAxis, find_main_input
 from hpctrain.data.arrays.time_axis import TimeStep, is_one_step
 from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_lengths
@@ -117,7 +117,10 @@ class _Aligner:
                 self._warnings["samples"] = doubt
 
     def align(self) -> Inspection:
+        is_described = self._fields is not None
         self._fields = self._align_split("")
+        if not is_described:
+            self._fields.is_paired = not self._mismatches and not self._predicts
         if "test_inputs" in self._names:
             self._align_split("test_")
         main = self._series["inputs"][self._main]
@@ -148,8 +151,7 @@ class _Aligner:
                 fields.inputs[index] = replace(described_input, is_static=series.variable.is_static)
         self._warn_of_bare_targets(main, targets)
         self._order_rows([main, *(series for series in inputs + targets if series is not main)])
-        if not self._predicts:
-            self._compare_grids(inputs + targets, fields, is_training=not prefix)
+        self._compare_grids(inputs + targets, fields, is_training=not prefix)
         if not trained:
             fields.time_step = _measure_time_step(main, targets)
         elif self._row_axis.is_forecast:
@@ -189,20 +191,26 @@ class _Aligner:
                     "its own input, set data.align = false"
                 )
                 # If all inputs are reordered alike, the targets fit them all equally well.
-                if len({*main.variable.layouts, *first_layouts}) > 1:
+                if len({*main.variable.layouts, *first_layouts}) > 1 and not self._predicts:
                     self._mismatches.append(f"{self._warnings['bare']}; else give it coordinates")
 
     def _compare_grids(self, split: list[Series], fields: Fields, *, is_training: bool) -> None:
-        described = fields.inputs + fields.targets
         is_forecast = self._row_axis.is_forecast
-        text = find_grid_mismatch(
-            split, described, is_forecast=is_forecast, is_training=is_training
-        )
-        if text:
-            self._mismatches.append(
-                f"{text}. Put both on one grid, or set data.align = false to pair their points by "
-                "position"
+        if self._predicts:  # A model may be applied to any other grid.
+            text = find_mismatch_in_samples(split, is_forecast=is_forecast)
+        else:
+            described = fields.inputs + fields.targets
+            text = find_grid_mismatch(
+                split, described, is_forecast=is_forecast, is_training=is_training
             )
+        if text:
+            self._add_mismatch(
+                f"{text}. Put both on one grid",
+                ", or set data.align = false to pair their points by position",
+            )
+
+    def _add_mismatch(self, text: str, training_advice: str) -> None:
+        self._mismatches.append(text if self._predicts else text + training_advice)
 
     def _order_rows(self, split: list[Series]) -> None:
         """Give all variables the rows of the first."""
@@ -227,9 +235,10 @@ class _Aligner:
                 "same times in both",
             )
         if text := common_rows.describe_other_times(series, main, common_rows.NEAREST_STEPS):
-            self._mismatches.append(
-                f"{text}. Select the same times in both; for a forecast, data.lead then shifts the "
-                "targets. To pair the rows by position as they are, set data.align = false"
+            self._add_mismatch(
+                f"{text}. Select the same times in both",
+                "; for a forecast, data.lead then shifts the targets. To pair the rows by position "
+                "as they are, set data.align = false",
             )
 
     def _compare_time_steps(self, main: Series, trained: TimeStep | None) -> None:
@@ -243,10 +252,11 @@ class _Aligner:
                 f"{main.name} has time steps of {times.format_duration(own.length)}, but the "
                 f"training set has {times.format_duration(expected)}, which the model forecasts"
             )
-            self._mismatches.append(
-                f"{self._warnings['step']}. Resample one of them, or set data.align = false to let "
-                "data.lead count rows in both"
-            )
+            if not self._predicts:
+                self._mismatches.append(
+                    f"{self._warnings['step']}. Resample one of them, or set data.align = false to "
+                    "let data.lead count rows in both"
+                )
 
 
 def _read_trained_fields(config: ArrayFiles) -> Fields | None:

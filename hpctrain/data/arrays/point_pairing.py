@@ -43,12 +43,18 @@ def find_grid_mismatch(
         is_forecast: True if a sample takes values from consecutive rows.
         is_training: False for the validation set.
     """
-    listed = [_list_grids(series) for series in split]
-    for (grids, _), wanted in zip(listed, fields, strict=True):
+    for series, wanted in zip(split, fields, strict=True):
+        grids, _ = _list_grids(series)
         source = grids[0].name if is_training else "the training set"
         for grid in grids:
             if text := _compare_files(grid, _Grid(source, wanted.axes)):
                 return text
+    return find_mismatch_in_samples(split, is_forecast=is_forecast)
+
+
+def find_mismatch_in_samples(split: Sequence[Series], *, is_forecast: bool) -> str:
+    """Describe the first sample whose variables have other points, or return ""."""
+    listed = [_list_grids(series) for series in split]
     for sample in _iter_grids_of_samples(split, listed, is_forecast=is_forecast):
         if text := _compare_within_sample(sample):
             return text

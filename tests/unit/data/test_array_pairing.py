@@ -148,6 +148,22 @@ def test_shifted_times_stop_a_new_run_and_check_but_not_a_stored_run(monkeypatch
     assert np.array_equal(hpctrain.predict("run", "x.nc"), hpctrain.predict("whole", "x.nc"))
 
 
+def test_predict_refuses_unpaired_inputs_unless_the_run_was_trained_on_such(monkeypatch):
+    series = make_series(noise=30)
+    north = shift(series, "lat", 50)
+    write(x=series, y=series, late=days_later(series, 3), north=north)
+    train({"inputs": ["x.nc:v", "y.nc:v"], "targets": "x.nc:v"}, UNET)
+    expected = hpctrain.predict("run", "x.nc,y.nc")
+    assert np.array_equal(hpctrain.predict("run", "north.nc,north.nc"), expected)
+    for name, message in (("late", "Select the same times in both$"), ("north", "on one grid$")):
+        with pytest.raises(DataError, match=message):
+            hpctrain.predict("run", f"x.nc,{name}.nc")
+    with monkeypatch.context() as patch:
+        patch.setattr(ArrayFiles, "is_for_stored_run", True)
+        train({"inputs": ["x.nc:v", "late.nc:v"], "targets": "x.nc:v"}, UNET, out="shifted")
+    assert np.array_equal(hpctrain.predict("shifted", "x.nc,late.nc"), expected)
+
+
 def test_a_resume_with_another_history_is_refused():
     write(a=make_series(noise=30))
     train(forecast_of(), UNET, steps=2)

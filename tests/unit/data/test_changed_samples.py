@@ -11,6 +11,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pandas
+import pyarrow
 import pytest
 import torch
 from PIL import Image
@@ -236,6 +237,38 @@ def test_a_custom_dataset_changes_with_the_rows_that_it_holds(function):
     assert not changes(source, before)
     np.save("x.npy", VALUES[::-1])
     assert changes(source, before)
+
+
+class ArrowDataset:
+    """Stands in for a Hugging Face dataset that has the format "numpy"."""
+
+    __module__ = "datasets.arrow_dataset"
+
+    def __init__(self):
+        self.table = pyarrow.table({"x": np.load("x.npy").tolist(), "label": LABELS})
+        self.format = {"type": "numpy", "columns": self.table.column_names}
+
+    def with_format(self, form, columns):
+        other = ArrowDataset()
+        other.format = {"type": form, "columns": columns}
+        return other
+
+    def __len__(self):
+        return len(self.table)
+
+    def __getitem__(self, rows):
+        if self.format["type"] == "arrow":
+            return self.table.take(rows)
+        return {name: np.array(self.table[name][rows].as_py()) for name in self.format["columns"]}
+
+
+def test_a_hugging_face_dataset_changes_with_its_columns():
+    source = CustomData(kind=f"{__name__}:ArrowDataset", inputs="x", targets="label")
+    np.save("x.npy", VALUES)
+    before = take(source)
+    assert not changes(source, before)
+    np.save("x.npy", VALUES[::-1])
+    assert changes(source, before) == ["training field x", "validation field x"]
 
 
 def test_no_item_is_read_and_what_differs_between_ranks_is_no_change(monkeypatch):
