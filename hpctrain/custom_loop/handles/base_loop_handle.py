@@ -381,8 +381,8 @@ class LoopHandle:
                 be a number or a one-element tensor. The metrics named `loss` and `accuracy` have
                 their own fields in metrics.jsonl. Give `accuracy` as a fraction, not as a
                 percentage. You can log at most 10,000 different metric names. A metric name can
-                have at most 500 characters. If a metric exceeds one of these limits, hpctrain drops
-                the metric and prints a warning.
+                have at most 500 characters. A name beyond these limits is refused in the first
+                steps of a new run. Later, a long name is shortened and a surplus one is dropped.
 
         Raises:
             UsageError: You have not called `track` yet, or a metric's value is not a number.
