@@ -15,6 +15,7 @@ from pathlib import Path
 
 import torch
 from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.utils.data import DataLoader
 
 import hpctrain
@@ -33,6 +34,7 @@ LEADER = Leader(every=5, window=1, pull=0.5)
 GROWING = NormTest(batch_global=8, batch_max=32, eta=0.1, measure="on", check_every=4)
 CASES = {
     "plain": {},
+    "powersgd": {},
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "bfloat16": {
         "exchange": Topk(density=0.2, dense_below=100, hierarchy=False),
@@ -95,9 +97,19 @@ def with_lightning(net, out, case):
         def configure_optimizers(self):
             return torch.optim.AdamW(self.parameters(), lr=0.01)
 
+    strategy = "ddp"
+    if case == "powersgd":
+        state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2)
+        hook = {"ddp_comm_state": state, "ddp_comm_hook": powerSGD_hook.powerSGD_hook}
+
+        class Strategy(L.pytorch.strategies.DDPStrategy):
+            def _register_ddp_hooks(self):  # Lightning registers a hook only on GPUs
+                self.model.register_comm_hook(*hook.values())
+
+        strategy = Strategy(**hook)
     saver = L.pytorch.callbacks.ModelCheckpoint(f"{out}-saved", filename="{epoch}")
     trainer = L.Trainer(
-        max_epochs=epochs(case), accelerator="cpu", devices=2, strategy="ddp", logger=False,
+        max_epochs=epochs(case), accelerator="cpu", devices=2, strategy=strategy, logger=False,
         callbacks=[saver, Track(out=out, **CASES[case])], gradient_clip_val=1.0,
         enable_progress_bar=False, enable_model_summary=False, default_root_dir=out.parent,
     )  # fmt: skip

@@ -29,6 +29,11 @@ def seen(folder, run):
     return [json.loads((folder / f"{run}.{rank}.json").read_text()) for rank in range(2)]
 
 
+def continuing(run):
+    """Return the environment in which a launch with other arguments continues a run."""
+    return {**SCRIPT_ENV, "HPCTRAIN_CONTINUE": str(run)}
+
+
 def step_lines(folder, run):
     lines = map(json.loads, (folder / run / "metrics.jsonl").read_text().splitlines())
     return [line for line in lines if line["kind"] == "step"]
@@ -72,9 +77,9 @@ def check_growing_batch(folder):
 
 @pytest.mark.parametrize("library", framework_params("accelerate", "lightning", "transformers"))
 def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
-    def launch(*cases):
+    def launch(*cases, env=SCRIPT_ENV):
         command = ("-m", "hpctrain", "run", "--ddp", SCRIPT, library, tmp_path, *cases)
-        return run_ranks(2, *command, env=SCRIPT_ENV)
+        return run_ranks(2, *command, env=env)
 
     cases = ["plain", "int4", "sparse", "leaders", "diversity", "together", "bfloat16"]
     cases += ["batch", "batch-late-schedule"] if library == "accelerate" else []
@@ -97,12 +102,23 @@ def test_methods_train_save_and_resume(library, run_ranks, tmp_path):
     if library == "accelerate":
         check_growing_batch(tmp_path)
 
-    resumed = launch("together:parts")
+    resumed = launch("together:parts", env=continuing(tmp_path / "parts"))
     assert resumed.returncode == 0, resumed.stderr
     for whole, parts in zip(seen(tmp_path, "together"), seen(tmp_path, "parts"), strict=True):
         assert 0 < len(parts["losses"]) <= N_BATCHES_TOGETHER - STOP_AT
         assert parts["losses"] == whole["losses"][-len(parts["losses"]) :]
         assert (parts["model"], parts["saved"]) == (whole["model"], whole["saved"])
+
+
+@pytest.mark.frameworks("lightning")
+def test_lightning_resumes_the_state_of_a_communication_hook(run_ranks, tmp_path):
+    command = ("-m", "hpctrain", "run", "--ddp", SCRIPT, "lightning", tmp_path)
+    stopped = run_ranks(2, *command, "powersgd", "powersgd:parts:20", env=SCRIPT_ENV)
+    assert stopped.returncode == EXIT_STOPPED, stopped.stderr
+    resumed = run_ranks(2, *command, "powersgd:parts", env=continuing(tmp_path / "parts"))
+    assert resumed.returncode == 0, resumed.stderr
+    assert "is not saved" not in stopped.stderr
+    assert seen(tmp_path, "parts")[0]["model"] == seen(tmp_path, "powersgd")[0]["model"]
 
 
 @pytest.mark.parametrize("library", framework_params("lightning", "transformers"))

@@ -8,7 +8,10 @@ from __future__ import annotations
 import ast
 import inspect
 import linecache
+import re
+import sys
 import sysconfig
+import traceback
 from collections.abc import Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -103,6 +106,23 @@ def find_carried_shuffles(loop: Loop) -> list[ast.expr]:
         if read and read.isdisjoint(assigned):
             carried.append(argument)
     return carried
+
+
+def is_assigned_on_demand(name: str) -> bool:
+    """Return True if the running script has `if name is None: name = ...`, and never resets it.
+
+    The object that a resumed job creates there stands for the one that the earlier job had.
+    """
+    variable = rf"(\w+\.)*{re.escape(name)}"
+    creation = re.compile(rf"if .*\b{variable} is None\b.*:\n +{variable} = ")
+    reset = re.compile(rf"\b{variable}(: .*)? = (\w+ = )*None$", re.MULTILINE)
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    for tree in {parse_frame_source(frame) for frame in frames if not is_library_frame(frame)}:
+        source = ast.unparse(tree)
+        if creation.search(source) and len(reset.findall(source)) <= 1:  # one is the initial value
+            loops = (node for node in ast.walk(tree) if isinstance(node, Loop))
+            return not any(reset.search(ast.unparse(loop)) for loop in loops)
+    return False
 
 
 class _ReadBeforeWriteAnalysis:

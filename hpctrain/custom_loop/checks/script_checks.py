@@ -56,8 +56,8 @@ class ScriptChecks(LoopListener):
     def on_first_update(self) -> None:
         if self._unresumable:
             self._unresumable.refuse_additions()
-        self._state.found.end_resume()
         self.untracked.warn_of_lost_state()
+        self._state.found.end_resume()
         self.untracked.warn_of_unsaved_objects()
         wrappers = self._state.loader_wrappers
         if wrappers and not any(loader.batches for loader in self._state.loaders.values()):

@@ -19,6 +19,7 @@ from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim import lr_scheduler, swa_utils
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.checks.loop_source import is_assigned_on_demand
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.resume.found_state import FoundState
@@ -57,6 +58,8 @@ class UnsavedStateChecker:
         self._patches = ExitStack()
         self._watched: set[type] = set()
         self.watch_new_objects()
+        if any(item.entry["category"] == "average" for item in found.unrestored):
+            self._watch(swa_utils.AveragedModel, "update_parameters", self._before_average_update)
         self._patches.enter_context(register_module_buffer_registration_hook(self._on_buffer_set))
 
     def close(self) -> None:
@@ -71,13 +74,13 @@ class UnsavedStateChecker:
         self._checked.update(found.obj for found in self._untracked.held)
         for obj in list(self._untracked.instances):
             if isinstance(obj, GradScaler) and obj.is_enabled() and id(obj) not in held:
-                self._watch_step(GradScaler, self._on_use)
+                self._watch(GradScaler, "step", self._on_use)
             elif id(obj) in held and _takes_epoch(obj):
-                self._watch_step(type(obj), self._on_scheduler_step)
+                self._watch(type(obj), "step", self._on_scheduler_step)
 
-    def _watch_step(self, cls: type, notify: Callable[..., None]) -> None:
-        """Call `notify` with the arguments of each call of `cls.step` from this thread."""
-        cls = next(base for base in cls.__mro__ if "step" in vars(base))
+    def _watch(self, cls: type, name: str, notify: Callable[..., None]) -> None:
+        """Call `notify` with the arguments of each call of a method from this thread."""
+        cls = next(base for base in cls.__mro__ if name in vars(base))
         if cls in self._watched:
             return
         self._watched.add(cls)
@@ -87,7 +90,7 @@ class UnsavedStateChecker:
                 notify(*args, **kwargs)
             return method(*args, **kwargs)
 
-        self._patches.enter_context(observe_method(cls, "step", observer))
+        self._patches.enter_context(observe_method(cls, name, observer))
 
     @never_raises
     def _on_scheduler_step(self, scheduler: Any, epoch: Any = None) -> None:
@@ -101,6 +104,20 @@ class UnsavedStateChecker:
         if not isinstance(value, GradScaler) or value.is_enabled():
             self._used.add(value)
 
+    @never_raises
+    def _before_average_update(self, average: nn.Module, *_: Any, **__: Any) -> None:
+        if (self._found.unrestored or self._found.awaited) and average not in self._used:
+            self._await_averages()
+            self._found.restore_awaited(average)
+
+    def _await_averages(self) -> None:
+        """Keep the saved state of the averages that the script creates when it first needs them."""
+        for item in list(self._found.unrestored):
+            names = [path.rpartition(".")[2] for path in item.entry["paths"]]
+            if item.entry["category"] == "average" and any(map(is_assigned_on_demand, names)):
+                self._found.unrestored.remove(item)
+                self._found.awaited.append(item)
+
     def _on_buffer_set(self, module: nn.Module, name: str, _: Tensor | None) -> None:
         """Notice the update of an `AveragedModel`, which ends with `self.n_averaged += 1`."""
         if name != "n_averaged" or torch.compiler.is_compiling():
@@ -113,12 +130,15 @@ class UnsavedStateChecker:
     @never_raises
     def warn_of_lost_state(self) -> None:
         """Warn about the objects that this job did not get back, and about unsaved hook states."""
-        for category, name, reason in self._found.unrestored:
+        self._await_averages()
+        for item in self._found.unrestored:
+            category = item.entry["category"]
+            name = f"{item.entry['kind']} in {min(item.entry['paths'], key=len)}"
             self._warn(
                 category,
-                f"the checkpoint holds the state of the {name}, but {reason}. Unless the loop "
-                "replaces it here anyway, this resume has lost that state. Create it before the "
-                f"loop, and give it to track: track(..., {_ARGUMENTS[category]})",
+                f"the checkpoint holds the state of the {name}, but {item.reason}. Unless the "
+                "loop replaces it here anyway, this resume has lost that state. Create it before "
+                f"the loop, and give it to track: track(..., {_ARGUMENTS[category]})",
             )
         saved = {id(found.obj) for found in self._found.hooks}
         for found in self._untracked.find_hook_states():
@@ -137,7 +157,8 @@ class UnsavedStateChecker:
         schedulers = [obj for obj in instances if isinstance(obj, lr_scheduler.LRScheduler)]
         for scheduler in schedulers:
             self._checked.update(torch_compat.nested_schedulers(scheduler)[1:])
-        in_use = [("scheduler", obj) for obj in schedulers if untracked.is_of_training(obj)]
+        in_use: list[tuple[str, Any]] = []
+        in_use += [("scheduler", obj) for obj in schedulers if untracked.is_of_training(obj)]
         for obj in filter(self._used.__contains__, instances):
             in_use.append(("scaler" if isinstance(obj, GradScaler) else "average", obj))
         # An optimizer that lives for one step has nothing to lose.

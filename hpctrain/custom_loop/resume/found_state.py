@@ -10,10 +10,11 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, TypedDict
 from weakref import WeakSet
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
@@ -50,6 +51,15 @@ class _Entry(TypedDict):
     """True for a scheduler to whose `step` the script passes the epoch."""
 
 
+@dataclass(eq=False)
+class Unrestored:
+    """The saved state of an object that a resume could not restore, and the reason."""
+
+    entry: _Entry
+    part: State
+    reason: str
+
+
 class FoundState:
     """Checkpoints a script's untracked objects as if it had given them to `track`.
 
@@ -69,8 +79,10 @@ class FoundState:
         """The schedulers whose last `step` was given the epoch."""
         self.unsaved: list[tuple[Found, str]] = []
         """The objects that the last checkpoint had to leave out, each with the reason."""
-        self.unrestored: list[tuple[str, str, str]] = []
-        """The category and name of each object that the last restore missed, and the reason."""
+        self.unrestored: list[Unrestored] = []
+        """What the last restore has missed."""
+        self.awaited: list[Unrestored] = []
+        """The averages that the script has yet to create. Later checkpoints keep their state."""
         self._stored = State()
         self._added: Collection[str] = ()
         self._movers: dict[Any, ScheduleMover] = {}
@@ -106,11 +118,14 @@ class FoundState:
             if any(placed.pieces for placed in part.tensors.values()):
                 self.unsaved.append((found, "it is sharded"))
                 continue
-            # Only replicated tensors may be missing on some ranks. Differences are saved by rank.
-            tensors = {name: Placed(placed.tensor) for name, placed in part.tensors.items()}
-            parts[str(number)] = State(tensors, part.counters)
+            parts[str(number)] = part
             entries[number] = self._describe(found)
+        for number, item in enumerate(self.awaited, len(objects)):
+            parts[str(number)] = item.part
+            entries[number] = item.entry
         state = State.nested(parts)
+        # Only replicated tensors may be missing on some ranks. Differences are saved by rank.
+        state.tensors = {name: Placed(placed.tensor) for name, placed in state.tensors.items()}
         state.counters[CONTENT] = json.dumps(entries)
         return state
 
@@ -160,6 +175,7 @@ class FoundState:
         """Free the checkpoint's tensors."""
         self._stored = State()
         self._movers.clear()
+        self.unrestored = []
 
     def _restore(self, *, with_schedulers: bool, is_final: bool) -> None:
         entries: dict[str, _Entry] = json.loads(str(self._stored.counters.get(CONTENT, "{}")))
@@ -169,6 +185,7 @@ class FoundState:
         candidates = untracked.find_hook_states(self._added) + untracked.search(self._added)
         objects = _match(entries, candidates, by_class=is_final)
         self.unrestored = []
+        self.awaited = []
         for key, entry in entries.items():
             found = objects.get(int(key))
             reason = "the script had not created it by its first batch"
@@ -182,9 +199,15 @@ class FoundState:
             except Exception as error:  # the script may have been edited
                 reason = f"it no longer fits its saved state ({str(error).rstrip('.')})"
             if entry["is_lasting"]:
-                name = f"{entry['kind']} in {min(entry['paths'], key=len)}"
-                self.unrestored.append((entry["category"], name, reason))
+                self.unrestored.append(Unrestored(entry, self._stored.below(key), reason))
         untracked.update(always=True)
+
+    def restore_awaited(self, average: nn.Module) -> None:
+        """Restore an average before its first update, if it is one of the awaited ones."""
+        candidates = [found for found in self.untracked.search() if found.obj is average]
+        entries = {str(number): item.entry for number, item in enumerate(self.awaited)}
+        for number, found in _match(entries, candidates, by_class=False).items():
+            self._load(found, self.awaited.pop(number).part, {})
 
     def _load(self, found: Found, part: State, objects: Mapping[int, Found]) -> None:
         adapter = self._build_adapter(found, objects)
@@ -256,6 +279,7 @@ class FoundState:
         """Release the script's objects."""
         self.end_resume()
         self.untracked.held = []
+        self.awaited = []
         self.unsaved = []
 
 

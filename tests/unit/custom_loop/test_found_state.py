@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 import pytest
 import torch
@@ -41,10 +42,12 @@ class Job:
 
     def batches(self):
         for inputs in self.loader:
-            manager = get_training_services(self.comm).resume_manager
-            if manager.position.step == self.stop_at:
-                manager._run_manager.stop._stop_file_seen = True
+            if get_training_services(self.comm).resume_manager.position.step == self.stop_at:
+                self.request_stop()
             yield inputs
+
+    def request_stop(self):
+        get_training_services(self.comm).resume_manager._run_manager.stop._stop_file_seen = True
 
     def loss(self, inputs):
         self.optimizer.zero_grad()
@@ -165,6 +168,22 @@ def late_average(job):
     return values(swa), values(ema)
 
 
+def averages_created_on_demand(job):
+    lazy_ema = lazy_swa = None
+    with job.track() as track:
+        for _ in track.epochs(4):
+            for inputs in job.batches():
+                job.loss(inputs).backward()
+                job.optimizer.step()
+                if lazy_ema is None:
+                    lazy_ema = swa_utils.AveragedModel(job.model)
+                lazy_ema.update_parameters(job.model)
+            if lazy_swa is None:
+                lazy_swa = swa_utils.AveragedModel(job.model)
+            lazy_swa.update_parameters(job.model)
+    return values(lazy_ema), values(lazy_swa)
+
+
 def scaler(job):
     scaler = torch.amp.GradScaler("cpu", growth_interval=3)
     with job.track() as track:
@@ -235,15 +254,32 @@ def computed_from_the_epoch(job, epochs=4):
         *(per_epoch, created_after_track, chained_and_plateau, two_of_one_class, in_a_closure),
         *(rebuilt_in_each_epoch, one_for_each_stage, attribute_of_the_model, late_average, scaler),
         *(late_critic, optimizer_with_shared_groups),
+        averages_created_on_demand,
         *(reads_a_tracked_counter, steps_to_its_position, computed_from_the_epoch),
     ],
 )
 def test_a_script_resumes_exactly_without_giving_its_objects_to_track(script, tmp_path):
     expected = launch(script, tmp_path / "whole")
-    for stop_at in (3, 8, 10):
+    for stop_at in (3, 8, 10, 13, 14):
         assert launch(script, tmp_path / "parts", stop_at) == [None]
     assert launch(script, tmp_path / "parts") == expected
     assert not read_resume_warnings(tmp_path / "parts")
+
+
+def test_an_average_that_each_epoch_resets_does_not_get_the_previous_one(tmp_path):
+    def script(job, stop_after=None):
+        with hpctrain.track(job.model, job.optimizer, out=job.out, comm=job.comm) as track:
+            for epoch in track.epochs(3):  # without a loader, it stops before the reset
+                of_epoch = None
+                if of_epoch is None:
+                    of_epoch = swa_utils.AveragedModel(job.model)
+                job.train(partial(of_epoch.update_parameters, job.model))
+                if epoch == stop_after:
+                    job.request_stop()
+        return int(of_epoch.n_averaged)
+
+    assert launch(script, tmp_path, stop_after=1) == [None]
+    assert launch(script, tmp_path)[0][2] == 4
 
 
 def test_a_complete_run_gets_its_average_back(tmp_path):

@@ -287,7 +287,8 @@ def test_generators_dataclasses_and_nested_schedulers_are_restored(tmp_path):
 def test_the_first_job_warns_of_an_object_that_a_resume_cannot_create(tmp_path):
     class Keeps(Script):
         def begin_epoch(self, epoch):
-            self.given["held"]["best"] = mlp()
+            if epoch:  # in the first step, the script would be refused
+                self.given["held"]["best"] = mlp()
 
     run_threads(1, lambda comm: run(Keeps(given={"held": {}}), comm, tmp_path))
     ((_, text),) = read_resume_warnings(tmp_path)
