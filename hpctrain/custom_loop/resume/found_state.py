@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.resume import state_adapters
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
@@ -45,7 +46,7 @@ class _Entry(TypedDict):
     is_only: bool
     is_lasting: bool
     """False for an object that the script may create anew in each step."""
-    steps: int
+    steps: float
     """A scheduler's step count."""
     is_computed: bool
     """True for a scheduler to whose `step` the script passes the epoch."""
@@ -89,6 +90,7 @@ class FoundState:
         self._loaded: WeakSet[Any] = WeakSet()
         """The schedulers that this job has restored."""
 
+    @never_raises
     def adopt_hook_states(self, restorable: Collection[Any]) -> None:
         """Save the untracked ones among these states of DDP's hooks, if that is possible."""
         weights = {p.data_ptr() for p in self._state.named_parameters().values()}
@@ -112,6 +114,7 @@ class FoundState:
         for number, found in objects.items():
             try:
                 part = self._build_adapter(found, objects).state()
+                entry = self._describe(found)
             except Exception as error:  # the script has not asked for this `state_dict()`
                 self.unsaved.append((found, str(error)))
                 continue
@@ -119,7 +122,7 @@ class FoundState:
                 self.unsaved.append((found, "it is sharded"))
                 continue
             parts[str(number)] = part
-            entries[number] = self._describe(found)
+            entries[number] = entry
         for number, item in enumerate(self.awaited, len(objects)):
             parts[str(number)] = item.part
             entries[number] = item.entry
@@ -141,10 +144,11 @@ class FoundState:
             paths=sorted(found.paths),
             is_only=found.is_only,
             is_lasting=is_lasting,
-            steps=count_steps(found.obj) if is_scheduler else 0,
+            steps=float(count_steps(found.obj)) if is_scheduler else 0,
             is_computed=is_scheduler and found.obj in self.computed,
         )
 
+    @never_raises
     def begin_resume(self, added: Collection[str]) -> None:
         """Note the schedules as the script has declared them, before anything is restored.
 
@@ -181,9 +185,7 @@ class FoundState:
         entries: dict[str, _Entry] = json.loads(str(self._stored.counters.get(CONTENT, "{}")))
         if not entries:
             return
-        untracked = self.untracked
-        candidates = untracked.find_hook_states(self._added) + untracked.search(self._added)
-        objects = _match(entries, candidates, by_class=is_final)
+        objects = _match(entries, self._find_candidates() or [], by_class=is_final)
         self.unrestored = []
         self.awaited = []
         for key, entry in entries.items():
@@ -200,7 +202,11 @@ class FoundState:
                 reason = f"it no longer fits its saved state ({str(error).rstrip('.')})"
             if entry["is_lasting"]:
                 self.unrestored.append(Unrestored(entry, self._stored.below(key), reason))
-        untracked.update(always=True)
+        self.untracked.update(always=True)
+
+    @never_raises
+    def _find_candidates(self) -> list[Found]:
+        return self.untracked.find_hook_states(self._added) + self.untracked.search(self._added)
 
     def restore_awaited(self, average: nn.Module) -> None:
         """Restore an average before its first update, if it is one of the awaited ones."""

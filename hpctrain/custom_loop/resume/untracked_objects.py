@@ -6,7 +6,6 @@ states of DDP's hooks. `found_state.py` saves and restores them.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -20,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
 from hpctrain.compat import torch_compat
+from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
@@ -29,8 +29,6 @@ from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, State
 from hpctrain.custom_loop.resume.variable_search import find_in_variables
 from hpctrain.params.dtensor import local_shard
 from hpctrain.params.state_serialization import serialize
-
-log = logging.getLogger(__name__)
 
 _CATEGORIES: dict[type, str] = {
     AveragedModel: "average",
@@ -109,19 +107,17 @@ class UntrackedObjects:
         is_lasting = self._first_steps.setdefault(optimizer, step) != step
         self.optimizers[optimizer] = is_lasting or self.optimizers.get(optimizer, False)
 
+    @never_raises
     def update(self, *, always: bool = False) -> None:
         """Renew `held` if there are new objects, or with `always` if there are any."""
-        try:
-            if new := self._finder.find_new():
-                tracked = self._tracked_objects()
-                untracked = [obj for obj in new if id(obj) not in tracked]
-                self.instances.update(dict.fromkeys(untracked))
-                self._has_new |= bool(untracked)
-            if self._has_new or (always and (self.instances or self.optimizers)):
-                self._has_new = False
-                self._hold(self._select(self.search()))
-        except Exception:  # the search inspects arbitrary objects
-            log.warning("the search for untracked state failed", exc_info=True)
+        if new := self._finder.find_new():
+            tracked = self._tracked_objects()
+            untracked = [obj for obj in new if id(obj) not in tracked]
+            self.instances.update(dict.fromkeys(untracked))
+            self._has_new |= bool(untracked)
+        if self._has_new or (always and (self.instances or self.optimizers)):
+            self._has_new = False
+            self._hold(self._select(self.search()))
 
     def _hold(self, current: list[Found]) -> None:
         paths = {path for found in current for path in found.paths}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -244,7 +245,7 @@ def computed_from_the_epoch(job, epochs=4):
     with job.track() as track:
         for epoch in track.epochs(epochs):
             job.train()
-            scheduler.step(epoch + 1)
+            scheduler.step(np.int64(epoch + 1))
     return scheduler.T_max
 
 
@@ -425,7 +426,10 @@ def test_objects_without_state_or_of_another_training_are_not_saved(tmp_path):
 
 
 def test_a_failing_search_does_not_end_the_training(tmp_path, monkeypatch):
+    launch(per_epoch, tmp_path, 3)
     monkeypatch.setattr(untracked_objects, "find_in_variables", lambda _: 1 / 0)
     launch(per_epoch, tmp_path, 6)
     assert launch(per_epoch, tmp_path) != [None]
-    assert "MultiStepLR is not saved" in read_resume_warnings(tmp_path)[0][1]
+    (_, lost), (_, unsaved) = read_resume_warnings(tmp_path)
+    assert "this resume has lost" in lost
+    assert "MultiStepLR is not saved" in unsaved

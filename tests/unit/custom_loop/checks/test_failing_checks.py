@@ -13,6 +13,7 @@ from tests.support.resuming import Script, assert_exact
     [
         "carried_numbers._find_running_loops",
         "non_resumable_loop_check._find_restarting_counter",
+        "untracked_state_check.UnsavedStateChecker._await_averages",
     ],
 )
 def test_a_failing_check_does_not_end_the_training(function, tmp_path, monkeypatch):
