@@ -20,12 +20,14 @@ MASK = "REDACTED-BY-HPCTRAIN"
 _PASSWORD_WORD = re.compile(
     r"\w*(password|passwd|passphrase)s?|\w*secrets?|credentials?|creds|authorization|cookie"
 )
-_TOKEN_WORD = re.compile(r"token|auth|pat|bearer|pwd?")
-_KEY_WORD = re.compile(r"key|pass|sig|signature")
+_SUBJECT_WORD = re.compile("secrets?|passwords|credentials|creds|cookie")
+"""Matches the password words that may also name what a model learns, as in steganography."""
+_TOKEN_WORD = re.compile(r"token|auth|bearer|pwd?")
+_KEY_WORD = re.compile(r"key|pass|pat|sig|signature")
+_PROVIDER = "aws|azure|comet|gh|github|gitlab|hf|huggingface|kaggle|mlflow|neptune|openai|wandb"
 _SERVICE = (
-    "access|account|api|auth|aws|azure|bearer|client|comet|db|encryption|ftp|gh|github|gitlab|hf|"
-    "hub|huggingface|kaggle|license|login|mlflow|neptune|oauth|openai|private|proxy|refresh|sas|"
-    "secret|security|signing|slack|smtp|ssh|subscription|tracking|wandb"
+    f"{_PROVIDER}|access|account|api|auth|bearer|client|db|encryption|ftp|hub|license|login|oauth|"
+    "private|proxy|refresh|sas|secret|security|signing|slack|smtp|ssh|subscription|tracking"
 )
 _SERVICE_WORD = re.compile(_SERVICE)
 _JOINED_WORDS = re.compile(rf"({_SERVICE})(key|token|pass)s?")
@@ -35,7 +37,7 @@ _MODELING_WORD = re.compile(
     "separator|sort|special|split|start|stop|target|text|trigger|unk"
 )
 _SWITCH_WORD = re.compile("ask|has|is|no|prompt|require|skip|use|with|without")
-_TRAILING_WORD = re.compile(r"\d+|b64|base64|dev|hex|prod|read|str|string|value|write")
+_TRAILING_WORD = re.compile(rf"\d+|b64|base64|dev|hex|prod|read|str|string|value|write|{_PROVIDER}")
 
 # These patterns describe a value.
 _NO_VALUE = re.compile(
@@ -43,26 +45,34 @@ _NO_VALUE = re.compile(
     r"|(?-i:\$[A-Z_][A-Z_\d]*)|\$[{(].*",  # a reference to a variable, or a command's output
     re.IGNORECASE,
 )
-_NUMBER = re.compile(r"[-+]?\d{1,9}(\.\d*)?(e[-+]?\d+)?", re.IGNORECASE)
+_NUMBER = re.compile(r"[-+]?\d{1,9}(\.\d*)?(e[-+]?\d+)?|nan|-?inf", re.IGNORECASE)
+_WORDS = re.compile(r"[A-Za-z][a-z]{0,13}(_[A-Za-z][a-z]{0,13}){0,2}")
+_AMOUNT_OR_DATA_PATH = re.compile(
+    r"\d{1,5}|-?\d*\.\d+|[\d.]+e[-+]?\d+|[a-z\d_.-]*(/[a-z\d_.-]*)+|[\w-]+\.(csv|json|np[yz]|txt)"
+)
 _PATH = re.compile(r"/.*|[\w./-]+\.[a-z][a-z\d]{0,6}")
 _CERTAIN_PATH = re.compile(r"(~|\.\.?)/[\w./-]+|/[\w/-]+\.[\w./-]+")
 """Matches a path that cannot be mistaken for Base64 text, which may begin with a slash too."""
 _TEXT_TOKEN = re.compile(
-    r"[<\[].*[>\]]|\W+|.|bos|bpe|byte|char|cls|eos|first|last|mask|mean|pad|sep|subword|unk|word"
+    r"[<\[].*[>\]]|\W+|.|bos|bpe|cls|eos|first|last|mask|mean|pad|sep|unigram|unk"
+    r"|(byte|char|character|sentence|subword|word)(s|piece)?"
 )
 _RANDOM_PART = re.compile(
-    r"(?<![^\W_])(?=[^\W_]{12})(?=[^\W_]*\d)\d*[^\W\d_]"  # a long mix of letters and digits
+    r"(?<![^\W_])(?=[^\W_]{12})(?=[^\W_]*\d)"  # a long mix of letters and digits,
+    r"(?![A-Za-z][a-z]{3}[A-Za-z]*\d+[A-Za-z]*(?![^\W_]))\d*[^\W\d_]"  # but not temperature850hPa
     r"|[^\W_]{24}|[\da-f]{8}(-[\da-f]{4}){3}"
 )
 _ISSUED_SECRET = re.compile(
     r"""(?<![A-Za-z\d])(?:
-        hf_(?:[A-Za-z\d]{30,}|(?=[a-z\d]*[A-Z])(?=[A-Za-z]*\d)[A-Za-z\d]{16,})
+        hf_(?!(?:[A-Z][a-z]{2,}){3,}\d?\b)  # not a class, as in hf_BertForTokenClassification
+          (?:[A-Za-z\d]{30,}|(?=[a-z\d]*[A-Z])(?=[A-Za-z]*\d)[A-Za-z\d]{16,})
         | (?:gh[oprsu]_|github_pat_|glpat-|wandb_v1_|xox[abprs]-|AIza)[\w-]{20,}
-        | sk-(?=[\w-]{0,60}[A-Za-z\d]{16})[\w-]{20,}
+        | sk-(?!learn)(?=[\w-]{0,60}[A-Za-z\d]{16})[\w-]{20,}
         | A[KS]IA[A-Z\d]{16}\b
         | dapi[\da-f]{32}
         | eyJ[\w-]{8,}\.eyJ[\w-]{8,}\.[\w-]*
         | (?<=Bearer\ )(?=[\w.~+/-]{0,60}\d|[\w.~+/-]{16})[\w.~+/=-]{8,}
+        | (?:(?<=Authorization:\ Basic\ )|(?<=Authorization:\ [Tt]oken\ ))[\w+/=-]{8,}
         | (?<=hooks\.slack\.com/services/)[\w/-]+
         | (?<=discord\.com/api/webhooks/)[\w/-]+
         | (?<=wandb\ login\ )[\da-f]{40}
@@ -92,7 +102,7 @@ _CHANGED_SETTING = re.compile(
 )
 _CODE = re.compile(r"[\[{(].*|[A-Za-z_.]+[(\[].*|(args|cfg|config|self)\.\w+")
 _LOGIN = re.compile(
-    r"""(?<=://)(?P<user>[^\s/:@"']*)
+    r"""(?:(?<=://)|(?<=(?i:proxy)=))(?P<user>[^\s/:@"']*)
     (?::(?!\d*/)(?P<password>[^\s/"]*|[^\s@"',]{0,256}))?@(?!sha256:)""",
     re.VERBOSE,
 )
@@ -129,22 +139,34 @@ def is_secret(name: str, value: object) -> bool:
     if _CERTAIN_PATH.fullmatch(text):  # it names the file that holds the secret
         return False
     table, qualifier, word = _split_name(name)
+    is_for_service = bool(_SERVICE_WORD.fullmatch(qualifier or table))
+    if _SUBJECT_WORD.fullmatch(word) and not is_for_service:
+        return not _AMOUNT_OR_DATA_PATH.fullmatch(text)
     if _PASSWORD_WORD.fullmatch(word):
         return True
     is_token = bool(_TOKEN_WORD.fullmatch(word))
     if not is_token and not _KEY_WORD.fullmatch(word):
         return False
-    if _SERVICE_WORD.fullmatch(qualifier or table):
+    if is_for_service:
         return True
     is_plain = any(pattern.fullmatch(text) for pattern in (_NUMBER, _PATH, _TEXT_TOKEN))
     if is_plain or _MODELING_WORD.fullmatch(qualifier):
         return False
     if is_token and not qualifier:
         return True
-    # A vocabulary's token is rarely this long, and an environment variable rarely names a column.
+    if is_ordinary_word(text):  # as in --init-token painting, or MONITOR_KEY=val_loss
+        return False
     if (is_token or name.isupper()) and len(text) >= 8:
         return True
     return bool(_RANDOM_PART.search(text))
+
+
+def is_ordinary_word(text: str) -> bool:
+    """Return True for a text such as "training" or "val_loss". Pure.
+
+    Even if it is somebody's password, it means something else in most places.
+    """
+    return bool(_WORDS.fullmatch(text))
 
 
 def _split_name(name: str) -> tuple[str, str, str]:
@@ -173,7 +195,7 @@ def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
     for login in _LOGIN.finditer(text):
         if is_secret("password", login["password"]):
             yield login.span("password")
-        elif not login["password"] and is_secret("key", login["user"]):
+        if is_secret("key", login["user"]):
             yield login.span("user")
     for url in _URL_QUERY.finditer(text):
         if _SIGNATURE.search(url["query"]):
@@ -297,17 +319,22 @@ def find_given_secrets() -> dict[str, str]:
     """Return the values with a secret among this process's arguments and environment variables.
 
     Each has a name, such as "--token" or "HF_TOKEN", that stays the same if the secret is renewed.
-    The secrets are also remembered.
+    The secrets are also remembered, except for ordinary words in variables, which the process may
+    have inherited without any use for them.
     """
     variables = os.environ.items()
     given = [(name, value, redact_settings(value, name)) for name, value in variables]
+    known = set(_remembered)
+    for _, value, redacted in given:
+        remember_secrets(value, redacted)
+    _remembered.difference_update(filter(is_ordinary_word, _remembered - known))
     arguments = redact_arguments(sys.argv)
+    remember_secrets(sys.argv, arguments)
     given += zip(("", *arguments), sys.argv, arguments, strict=False)
     secrets: dict[str, str] = {}
     for name, value, redacted in given:
         if value == redacted:
             continue
-        remember_secrets(value, redacted)
         if assignment := re.match(r"([\w.+-]+)=", redacted):
             name, value = assignment[1], value[assignment.end() :]
         elif redacted != MASK:
@@ -319,11 +346,16 @@ def find_given_secrets() -> dict[str, str]:
     return secrets
 
 
-def redact_given_secrets(text: str) -> str:
-    """Mask the secrets of this process's arguments and environment, and the remembered ones."""
+def redact_given_secrets(text: str, *, keep_words: bool = False) -> str:
+    """Mask the secrets of this process's arguments and environment, and the remembered ones.
+
+    Args:
+        text: The text.
+        keep_words: Leave ordinary words alone, because a program will read the text.
+    """
     find_given_secrets()
     for secret in sorted(_remembered, key=len, reverse=True):
-        if secret in text:
+        if secret in text and not (keep_words and is_ordinary_word(secret)):
             text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
     return text
 

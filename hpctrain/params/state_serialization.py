@@ -21,7 +21,7 @@ from torch import Tensor
 from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.params.dtensor import is_dtensor, local_shard
-from hpctrain.redaction import find_given_secrets
+from hpctrain.redaction import find_given_secrets, is_ordinary_word, is_secret
 
 _JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
@@ -206,7 +206,7 @@ class _JsonStateEncoder:
 
         Each tensor is appended to `tensors` and replaced by its index there.
         """
-        if type(value) is str and value in self._secret_names:
+        if type(value) is str and self._is_given_secret(value, label):
             return {"secret": self._secret_names[value]}
         if type(value) in _JSON_SCALARS:
             return value
@@ -246,6 +246,13 @@ class _JsonStateEncoder:
             ]
             return {name: items}
         return self._encode_object(value, label)
+
+    def _is_given_secret(self, text: str, label: str) -> bool:
+        """Return True for a secret of this process, and not for state that happens to equal one."""
+        if text not in self._secret_names:
+            return False
+        key = label.rpartition("[")[2]
+        return not is_ordinary_word(text) or is_secret(key, text)
 
     def _encode_tensor(self, value: Tensor) -> dict[str, Any]:
         if is_dtensor(value):

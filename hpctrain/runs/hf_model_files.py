@@ -72,7 +72,7 @@ def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> Non
         if isinstance(data, ImageFolder):
             make_hf_image_processor(data).save_pretrained(partial)
         for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
-            file.write_text(redact_given_secrets(file.read_text("utf-8")), "utf-8")
+            file.write_text(redact_given_secrets(file.read_text("utf-8"), keep_words=True), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk

@@ -196,6 +196,20 @@ def test_a_scripts_tracked_arguments_get_the_renewed_secret(monkeypatch):
     assert launch("made-up-second") == {"token": "made-up-second", "page_token": "0123456789abcdef"}
 
 
+def test_state_and_output_keep_a_word_that_is_also_a_password(monkeypatch):
+    monkeypatch.setenv("DB_PASSWORD", "training")
+    monkeypatch.setenv("DATABASE_URL", "postgresql://me:digits@example.org")
+    as_new_process(monkeypatch, "--password", "warmup")
+    state = {"phases": ["warmup", "training"], "counts": {"training": 3}, "password": "warmup"}
+    text, _ = serialize(state, "state", objects=True)
+    assert redaction.redact_output("training on digits") == "training on digits"
+    assert redaction.redact_output("rejected warmup") == f"rejected {MASK}"
+    assert redaction.redact_given_secrets('["warmup"]', keep_words=True) == '["warmup"]'
+    monkeypatch.setenv("DB_PASSWORD", "made-up-one")
+    as_new_process(monkeypatch, "--password", "made-up-two")
+    assert deserialize(text, []) == state | {"password": "made-up-two"}
+
+
 def test_a_saved_secret_is_found_again_by_its_name(monkeypatch):
     as_new_process(monkeypatch, "--api-key=made-up-first", URL)
     text, _ = serialize({"key": "made-up-first", "files": [URL]}, "state", objects=True)
