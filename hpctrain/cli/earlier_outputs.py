@@ -2,30 +2,50 @@
 
 from __future__ import annotations
 
+import csv
+import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from hpctrain.cli.output_files import is_run_folder
 from hpctrain.runs.model_export import BEST_MODEL_FILE, MODEL_FILE
 from hpctrain.runs.status_text import is_custom_loop_run
+from hpctrain.runs.text_escaping import escape_csv_cell
 
 _HEAD_BYTES = 2**16
+_REPORT_ROWS = re.compile(
+    rb'run,(.*,)?step,(.*,)?seconds\b|run,attempts,node_hours,|\[\n\{"run": |(\[\n\n\])?\n\Z'
+)
+"""Matches the beginning of a CSV or JSON file of `report`, which may have no rows."""
 
 
 def is_report(file: Path) -> bool:
     """Return True for a page or for rows that `report` has written."""
     head = _read_head(file)
-    has_rows = head.startswith((b"run,", b'[\n{"run": ')) or head in (b"\n", b"[\n\n]\n")
-    return has_rows or b"<p>Written by hpctrain report" in head
+    return bool(_REPORT_ROWS.match(head)) or b"<p>Written by hpctrain report" in head
 
 
-def is_predictions(file: Path) -> bool | None:
-    """Return True for a file that `predict` has written; None for .npy, which bears no mark."""
+def is_predictions(file: Path, targets: Sequence[str]) -> bool | None:
+    """Return True for a file that `predict` has written; None for .npy, which bears no mark.
+
+    Args:
+        file: The file.
+        targets: The names of the columns that the run predicts, if it has any.
+    """
     suffix = file.suffix.lower()
     if suffix == ".npy":
         return None
     if suffix == ".nc":
         return _read_netcdf_source(file).startswith("hpctrain ")
-    return _read_head(file).startswith((b"row,", b"file,class,probability"))
+    line = _read_head(file).partition(b"\n")[0].decode(errors="replace")
+    if not line.startswith(("row,", "file,class,probability")) or "\r" in line:
+        return False
+    if line.startswith("row,prediction_0,"):  # this header may be too long to be read
+        return True
+    last_columns = "|".join(
+        ["probability", "prediction", *map(re.escape, map(escape_csv_cell, targets))]
+    )
+    return bool(re.fullmatch(rf"({last_columns})(_\d+)?", next(csv.reader([line]))[-1]))
 
 
 def is_diversity_result(file: Path) -> bool:
@@ -55,8 +75,10 @@ def is_export(file: Path, run: Path, *, is_newest: bool) -> bool:
             metadata = opened.metadata() or {}
     except (OSError, SafetensorError):
         metadata = {}
-    if not is_run_folder(file.parent) or file.name not in (MODEL_FILE, BEST_MODEL_FILE):
+    if not any(map(is_run_folder, file.parents)):
         return metadata.get("format") == "pt"
+    if not is_run_folder(file.parent) or file.name not in (MODEL_FILE, BEST_MODEL_FILE):
+        return METADATA_KEY in metadata  # a script may keep checkpoints of its own there
     if file != run.resolve() / MODEL_FILE:
         return False
     if is_custom_loop_run(run):  # the script may have saved a model of its own under this name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -68,7 +69,9 @@ def predict(
     loaded = load_run_config(check_configured_run(run), set_ or [])
     target = (out or Path("predictions.csv")).expanduser()
     inputs = [source, *map(str.strip, source.split(","))]
-    check_output_file(target, is_predictions, is_named=bool(out), runs=[run], inputs=inputs)
+    columns = getattr(loaded.run.data, "targets", None) or []
+    is_earlier = partial(is_predictions, targets=[columns] if isinstance(columns, str) else columns)
+    check_output_file(target, is_earlier, is_named=bool(out), runs=[run], inputs=inputs)
     model = load_trained_model(run, loaded.run, "best" if best else "last", check=not no_check)
     every_s = 2.0 if sys.stderr.isatty() else 30.0
     shown_s = time.monotonic()

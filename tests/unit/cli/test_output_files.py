@@ -111,6 +111,18 @@ def test_files_that_must_stay_are_refused(project, monkeypatch):
     assert describe_tree(project) == before
 
 
+def test_a_users_file_that_resembles_an_output_stays(project):
+    Path("predictions.csv").write_text("row,y,comment\n0,1.5,checked by hand\n")
+    Path("trials.csv").write_text("run,step,dose\n1,1,0.5\n")
+    Path("runs/script/epoch-3").mkdir()
+    save_file({"own": torch.ones(1)}, "runs/script/epoch-3/model.safetensors", {"format": "pt"})
+    before = describe_tree(project)
+    assert run("predict runs/a new.csv") == 2
+    assert run("report runs/script --out trials.csv") == 2
+    assert run("export runs/script runs/script/epoch-3/model.safetensors") == 2
+    assert describe_tree(project) == before
+
+
 def test_every_output_can_be_written_again():
     Path("old.csv").write_text("a file that the user gives up")
     for command in 2 * (
@@ -122,6 +134,8 @@ def test_every_output_can_be_written_again():
         "report runs/a",
         "report runs/script --out rows.csv",
         "report runs/script --each run --out rows.json",
+        "report runs/script --each run --out runs.csv",
+        "predict runs/b new.npy --out runs/b/predicted.csv",
         "export runs/a",
         "export runs/a runs/a/copy.safetensors",
         "export runs/script",
