@@ -144,8 +144,10 @@ def _is_run_folder(path: Path) -> bool:
     # A lease alone marks a run folder, since the launch may have been killed right after locking.
     # So do checkpoints alone, which may come from a backup, or be left from a folder that was
     # removed during a checkpoint write.
-    markers = (path / "status.json", path / "config.toml", rank_log_file(path, 0))
-    return any(map(Path.exists, markers)) or latest_lock_number(path) > 0 or has_checkpoint(path)
+    # A config.toml or an unreadable status.json may be the user's own, and must not be replaced.
+    has_log = rank_log_file(path, 0).exists()
+    has_status = read_status(path) is not None
+    return has_log or has_status or latest_lock_number(path) > 0 or has_checkpoint(path)
 
 
 def _failed_before_first_step(path: Path) -> bool:

@@ -420,3 +420,10 @@ def test_write_atomic_does_not_follow_a_link_at_its_temporary_path(tmp_path):
         assert (tmp_path / "status.json").read_text() == "{}"
         assert not (tmp_path / "status.json").is_symlink()
     assert thesis.read_text() == "three years of work"
+
+
+@pytest.mark.parametrize(("name", "text"), [("config.toml", "seed = 1"), ("status.json", "{}")])
+def test_a_users_file_with_the_name_of_a_runs_makes_no_run_folder(name, text, tmp_path):
+    (tmp_path / name).write_text(text)
+    with pytest.raises(UsageError, match="is not a run folder"):
+        select_run_folder("x", tmp_path, "auto")
