@@ -23,6 +23,10 @@ VARIABLES: dict[str, dict[str, str]] = {
         "the publisher of the dataset.",
         "HPCTRAIN_SITES": "A folder of site profiles. `--site NAME` searches this folder first, "
         "then `~/.config/hpctrain/sites`, and then the built-in profiles.",
+        "HPCTRAIN_CONTINUE": "A run folder that this launch [continues]"
+        "(../guides/checkpointing-and-fault-tolerance.md#which-run-a-launch-continues), although "
+        "it began with other arguments or another configuration file. `hpctrain submit` passes it "
+        "on to the job.",
         "HPCTRAIN_NETWORK": "The interface or subnet of [the network between nodes]"
         "(../guides/site-profiles.md#use-infiniband-or-choose-the-network-interface), such as "
         "`eth1`. Separate several with commas. By default, a submitted job chooses the fastest.",

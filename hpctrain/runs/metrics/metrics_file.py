@@ -147,7 +147,8 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
             "",
             "custom metrics that `evaluate.metrics` or `per_sample_loss` returned, by name. Array "
             "files add `rmse_NAME` for each target variable, and forecasts also "
-            "`persistence_rmse_NAME`",
+            "`persistence_rmse_NAME`. Image folders add `unreadable_images`, the number of "
+            "validation images that were left out",
         ),
         "best": ("", "best value of `evaluate.keep_best` so far"),
         "best_step": ("steps", "the step at which the value in `best` was reached"),
