@@ -101,6 +101,8 @@ def test_leftovers_of_a_killed_first_checkpoint_are_removed_at_the_next_launch(t
     (left / "replicated.safetensors").write_bytes(b"half")
     (best := tmp_path / "run" / "best.safetensors.tmp-4711").write_bytes(b"half")
     (tmp_path / "run" / "config.toml").write_text("")
+    (tmp_path / "run" / "logs").mkdir()
+    (tmp_path / "run" / "logs" / "rank-00000.log").touch()
     train(tmp_path / "run", resume="auto")
     assert not left.exists()
     assert not best.exists()
