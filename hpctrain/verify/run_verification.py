@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -20,6 +19,7 @@ from hpctrain.custom_loop.core.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VA
 from hpctrain.doctor.check_result import Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.local_launch import local_mpirun_command
+from hpctrain.verify.scratch_folder import open_scratch_folder
 from hpctrain.verify.shared_names import (
     CANNOT_COMPARE,
     FINDINGS_FILE,
@@ -91,12 +91,11 @@ def verify_script(
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
     for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
         environment.pop(name, None)
-    # A rank can outlive a killed launcher, and NFS cannot delete a folder that holds an open file.
-    with tempfile.TemporaryDirectory(prefix="hpctrain-verify-", ignore_cleanup_errors=True) as name:
-        folder = Path(name)
+    with open_scratch_folder() as folder:
+        environment[RUN_DIR_VAR] = str(folder / "run")
         launch, launcher_env = local_mpirun_command(ranks)
         # Open MPI's launcher shares files with its ranks, so these must not be copied on write.
-        launcher_env |= dict.fromkeys(_OPEN_MPI_SESSION_VARIABLES, name)
+        launcher_env |= dict.fromkeys(_OPEN_MPI_SESSION_VARIABLES, str(folder))
         prepare_protection(folder)
 
         def run_on_ranks(module: str, where: Path, args: Any, variables: dict[str, str]) -> str:
@@ -105,13 +104,13 @@ def verify_script(
             traces = [where / f"rank-{rank}" for rank in range(ranks)]
             # The user's environment overrides `variables`, such as the hash seed. Only the run
             # directory is always ours.
-            overrides = environment | launcher_env | {RUN_DIR_VAR: variables[RUN_DIR_VAR]}
+            run_folder = variables.get(RUN_DIR_VAR, environment[RUN_DIR_VAR])
+            overrides = environment | launcher_env | {RUN_DIR_VAR: run_folder}
             return _run_and_capture_output(command, variables | overrides, folder, traces)
 
         def record(where: str, *args: str, updates: int, per_epoch: int) -> str:
             arguments = [updates, per_epoch, limit_s, *script, *args]
-            variables = {RUN_DIR_VAR: str(folder / "run")}
-            return run_on_ranks("rank_entrypoint", folder / where, arguments, variables)
+            return run_on_ranks("rank_entrypoint", folder / where, arguments, {})
 
         first_epoch_updates = max(steps - _SECOND_EPOCH_UPDATES, 1)
         output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=first_epoch_updates)

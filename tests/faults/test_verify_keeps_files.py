@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
+from pathlib import Path
+
+import pytest
 
 from tests.support.file_tree import describe_tree
 from tests.support.verify_command import run_verify
@@ -71,6 +76,16 @@ with open("log.txt", "a", buffering=1) as log:
             print("waiting", flush=True)
             input()
 """
+# It reports its process and a semaphore through a named pipe, and goes on writing files.
+NEVER_ENDS = """
+import multiprocessing, signal, time
+signal.signal(signal.SIGINT, signal.SIG_IGN)
+lock = multiprocessing.get_context("spawn").Lock()
+Path("pipe").write_text(f"{os.getpid()} {lock._semlock.name[1:]}")
+while True:
+    Path(str(time.time())).touch()
+    time.sleep(0.01)
+"""
 
 
 def test_ranks_share_what_they_write_and_resume_from_it(tmp_path):
@@ -109,3 +124,21 @@ def test_a_job_in_the_same_folder_is_not_disturbed(tmp_path):
         job.communicate("\n")
     assert (result["exit_code"], job.returncode) == (0, 0), result["findings"][-1]
     assert (tmp_path / "log.txt").read_text() == "0\n1\n2\n"
+
+
+@pytest.mark.cold  # the signal must reach the command itself
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=lambda number: number.name)
+def test_an_interrupted_verification_leaves_nothing_behind(number, tmp_path):
+    (tmp_path / "train.py").write_text(HEAD + NEVER_ENDS)
+    (tmp_path / "tmp").mkdir()
+    os.mkfifo(tmp_path / "pipe")
+    command = ["env", "--default-signal=INT", f"TMPDIR={tmp_path / 'tmp'}", sys.executable]
+    command += ["-m", "hpctrain", "verify", "--ranks=1", "--", "python", "train.py"]
+    with subprocess.Popen(command, cwd=tmp_path) as verify:
+        rank, semaphore = (tmp_path / "pipe").read_text().split()
+        assert Path(f"/dev/shm/sem.{semaphore}").exists()
+        verify.send_signal(number)
+    assert verify.returncode == 128 + number
+    assert not os.path.exists(f"/proc/{rank}/cwd")  # a process that has ended has none
+    assert not Path(f"/dev/shm/sem.{semaphore}").exists()
+    assert not [*(tmp_path / "tmp").glob("hpctrain-verify-*")]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shutil
 import stat
 import tempfile
@@ -19,6 +20,10 @@ from dataclasses import dataclass
 MAX_COPY_BYTES = 256 * 2**20
 """A larger original is taken for a data set, and is never copied into the layer."""
 SHARED_MEMORY = "/dev/shm"
+SEGMENT_LIST = "segments"
+"""The layer's file that lists the segments of shared memory that the script has created."""
+_SEGMENT_NAME = re.compile(r"sem\.mp-|psm_|torch_\d+_\d+|(sm|vader)_segment\.")
+"""Python, torch and Open MPI make these names unique, so no other job uses such a segment."""
 _KERNEL_FOLDERS = ("/proc", "/sys")
 _MAX_LINKS = 40
 
@@ -200,6 +205,9 @@ class FileLayer:
         if entry.mode:
             raise make_os_error(errno.EEXIST)
         if is_file and self._is_new_shared_memory(entry.path):
+            if _SEGMENT_NAME.match(entry.name):
+                with open(f"{self._folder}/{SEGMENT_LIST}", "a") as segments:
+                    print(entry.name, file=segments)
             return entry.path
         return self._prepare_place(entry)
 

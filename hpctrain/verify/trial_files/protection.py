@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 from hpctrain.errors import BackendError
-from hpctrain.verify.trial_files.layer import SHARED_MEMORY, FileLayer
+from hpctrain.verify.trial_files.layer import SEGMENT_LIST, SHARED_MEMORY, FileLayer
 from hpctrain.verify.trial_files.redirection import CallRedirector
 from hpctrain.verify.trial_files.tracer import trace_this_process
 
 _SHARED_MEMORY_FILE = "shared-memory.json"
+_CACHE_WORDS = {"cache", "hub", "hf", "huggingface"}
 
 
 def prepare_protection(scratch: Path) -> None:
@@ -54,6 +56,13 @@ def protect_files(scratch: Path, layer_name: str) -> None:
     trace_this_process(CallRedirector(layer))
 
 
+def remove_left_segments(scratch: Path) -> None:
+    """Free the shared memory of all layers' scripts, which end without their own cleanup."""
+    for segments in scratch.glob(f"*/{SEGMENT_LIST}"):
+        for name in segments.read_text().splitlines():
+            Path(SHARED_MEMORY, name).unlink(missing_ok=True)
+
+
 def _find_download_caches() -> list[Path]:
     """Return the caches of Hugging Face and torch.hub, which each launch would else fill anew."""
 
@@ -67,12 +76,15 @@ def _find_download_caches() -> list[Path]:
         choose("HF_DATASETS_CACHE", hugging_face / "datasets"),
         choose("TORCH_HOME", cache / "torch") / "hub",
     ]
-    working_folder = Path.cwd()
-    return [
-        folder
-        for folder in folders
-        if os.path.isdir(folder) and not working_folder.is_relative_to(folder.resolve())
-    ]
+    return [folder for folder in folders if _is_only_a_cache(folder)]
+
+
+def _is_only_a_cache(folder: Path) -> bool:
+    """Return False for a folder that may hold the user's files too, such as /scratch/NAME."""
+    words = re.findall("[a-z]+", f"{folder.parent.name}/{folder.name}".lower())
+    has_name_of_cache = not _CACHE_WORDS.isdisjoint(words)
+    holds_project = Path.cwd().is_relative_to(folder.resolve())
+    return has_name_of_cache and os.path.isdir(folder) and not holds_project
 
 
 if __name__ == "__main__":

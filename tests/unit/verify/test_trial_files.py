@@ -193,6 +193,19 @@ def test_downloads_stay_in_an_existing_cache(tmp_path, scratch, monkeypatch):
     assert [path.name for path in (tmp_path / "cache").rglob("*")] == ["hub", "model"]
 
 
+@pytest.mark.parametrize(
+    ("variable", "value"), [("HF_DATASETS_CACHE", "work/me/datasets"), ("HF_HOME", "work/me")]
+)
+def test_a_cache_among_the_users_files_is_protected(
+    variable, value, tmp_path, scratch, monkeypatch
+):
+    (tmp_path / "work/me/datasets").mkdir(parents=True)
+    monkeypatch.delenv("HF_DATASETS_CACHE", raising=False)
+    monkeypatch.setenv(variable, str(tmp_path / value))
+    run("Path('work/me/datasets/train.csv').touch()", tmp_path, scratch)
+    assert not [*(tmp_path / "work/me/datasets").iterdir()]
+
+
 def test_verify_refuses_where_it_cannot_trace(tmp_path, scratch):
     # A process has only one tracer, so ptrace fails here as it does where a site forbids it.
     program = """
