@@ -65,8 +65,8 @@ class TrainingTerms:
         is_accuracy = not ((correct_B < 0) | (correct_B > self._max_accuracy)).any()
         if correct_B.requires_grad:
             self.warning = _SECOND_VALUE.format("has a gradient, as a term of the loss would")
-            # A soft accuracy has a gradient too, and the loss itself is trained anyway.
-            self._has_untrained_term |= not is_accuracy and correct_B is not returned[0]
+            # A soft accuracy has a gradient too, and a part of the loss is trained anyway.
+            self._has_untrained_term |= not (is_accuracy or _is_part_of(correct_B, returned[0]))
         elif not is_accuracy:
             self.warning = _SECOND_VALUE.format("lies outside 0 to 1")
 
@@ -134,3 +134,17 @@ class ValidationTerms:
                 sums[name] += total
                 counts[name] += count
         return {name: sums[name] / counts[name] for name in sums if counts[name]}
+
+
+def _is_part_of(term: Tensor, loss: Tensor) -> bool:
+    """Return True if `term` is the loss, or autograd's graph leads from the loss to it."""
+    seen = set()
+    nodes = [loss.grad_fn]
+    while nodes:
+        node = nodes.pop()
+        if node is not None and node not in seen:
+            seen.add(node)
+            nodes += [earlier for earlier, _ in node.next_functions]
+    # The results of `unbind` and `split` share a node, so the position among them counts too.
+    edges = {edge for node in seen for edge in node.next_functions}
+    return (term.grad_fn, term.output_nr) in {(loss.grad_fn, loss.output_nr), *edges}

@@ -131,6 +131,7 @@ LOSSES = {
     "pair": lambda *args: squares(*args).unbind(1),
     "soft": lambda *args: (squares(*args).sum(1), (-squares(*args).sum(1)).exp()),
     "twice": lambda *args: (squares(*args).sum(1),) * 2,
+    "part": lambda *args: ((part_B := -squares(*args).sum(1)).neg(), part_B),
     "percent": lambda *args: (squares(*args).sum(1), torch.full((len(args[1]),), 100.0)),
     "accuracy": lambda *args: (squares(*args).sum(1), squares(*args).sum(1) < 1),
     "mean": lambda *args: squares(*args).mean().expand(len(args[1])),
@@ -261,6 +262,7 @@ def test_a_mistake_gets_a_message(tables, message, tmp_path):
     [
         ("soft", "it has a gradient"),
         ("twice", "it has a gradient"),
+        ("part", "it has a gradient"),
         ("percent", "it lies outside 0 to 1"),
         ("accuracy", ""),
     ],
