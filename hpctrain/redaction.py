@@ -346,6 +346,38 @@ def find_given_secrets() -> dict[str, str]:
     return secrets
 
 
+def split_off_secrets(text: str, key: str) -> list[str]:
+    """Split a text into pieces, of which every second one is the name of a given secret.
+
+    Args:
+        text: A text that a program will get back from `insert_secrets`.
+        key: The name of the text. An ordinary word or a number is a secret only if this says so.
+    """
+    names = {secret: name for name, secret in find_given_secrets().items() if secret in text}
+    if text in names and is_secret(key, text):
+        return ["", names[text], ""]
+    distinctive = [s for s in names if not is_ordinary_word(s) and not _NUMBER.fullmatch(s)]
+    if not distinctive:
+        return [text]
+    pieces = _compile_search(distinctive).split(text)
+    pieces[1::2] = [names[secret] for secret in pieces[1::2]]
+    return pieces
+
+
+def insert_secrets(pieces: Sequence[str]) -> str | None:
+    """Undo `split_off_secrets` with the secrets of this process; None if it lacks one."""
+    given = find_given_secrets()
+    if not given.keys() >= set(pieces[1::2]):
+        return None
+    return "".join(given[piece] if n % 2 else piece for n, piece in enumerate(pieces))
+
+
+def _compile_search(secrets: Sequence[str]) -> re.Pattern[str]:
+    """Return a pattern for the longest of some secrets, unless it is part of a longer word."""
+    choices = "|".join(map(re.escape, sorted(secrets, key=len, reverse=True)))
+    return re.compile(rf"(?<![^\W_])({choices})(?![^\W_])")
+
+
 def redact_given_secrets(text: str, *, keep_words: bool = False) -> str:
     """Mask the secrets of this process's arguments and environment, and the remembered ones.
 
@@ -354,10 +386,10 @@ def redact_given_secrets(text: str, *, keep_words: bool = False) -> str:
         keep_words: Leave ordinary words alone, because a program will read the text.
     """
     find_given_secrets()
-    for secret in sorted(_remembered, key=len, reverse=True):
-        if secret in text and not (keep_words and is_ordinary_word(secret)):
-            text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", MASK, text)
-    return text
+    found = [secret for secret in _remembered.copy() if secret in text]
+    if keep_words:
+        found = [secret for secret in found if not is_ordinary_word(secret)]
+    return _compile_search(found).sub(MASK, text) if found else text
 
 
 def redact_output(text: str) -> str:

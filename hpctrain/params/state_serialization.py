@@ -21,7 +21,7 @@ from torch import Tensor
 from hpctrain.compat import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.params.dtensor import is_dtensor, local_shard
-from hpctrain.redaction import find_given_secrets, is_ordinary_word, is_secret
+from hpctrain.redaction import find_given_secrets, insert_secrets, split_off_secrets
 
 _JSON_SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "deque": deque}
@@ -82,8 +82,8 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         """Convert {type: content}, whose content has been converted already."""
         ((kind, content),) = packed.items()
         if kind == "secret":
-            if content in find_given_secrets() or current is None:
-                return find_given_secrets().get(content)
+            if (whole := insert_secrets(content)) is not None or current is None:
+                return whole
             kind = "skipped"  # the script gets it in another way now
         if kind in ("object", "skipped"):
             deferred.append(_SavedObjectPlaceholder(kind, content))
@@ -198,16 +198,16 @@ class _JsonStateEncoder:
     """The ids of the objects that are being encoded, so that a reference cycle is skipped."""
 
     def __post_init__(self) -> None:
-        secrets = find_given_secrets() if self.objects else {}
-        self._secret_names = {secret: name for name, secret in secrets.items()}
+        self._hides_secrets = self.objects and bool(find_given_secrets())
 
     def encode(self, value: Any, label: str) -> Any:
         """Convert a nested value to JSON-compatible data, for a checkpoint without pickle.
 
         Each tensor is appended to `tensors` and replaced by its index there.
         """
-        if type(value) is str and self._is_given_secret(value, label):
-            return {"secret": self._secret_names[value]}
+        if type(value) is str and self._hides_secrets:
+            pieces = split_off_secrets(value, key=label.rpartition("[")[2])
+            return {"secret": pieces} if len(pieces) > 1 else value
         if type(value) in _JSON_SCALARS:
             return value
         if isinstance(value, Tensor) and value.layout == torch.strided and not value.is_quantized:
@@ -235,7 +235,7 @@ class _JsonStateEncoder:
             if type(value) is kind:
                 entries: list[Any] = list(cast("Iterable[Any]", value))
                 are_scalars = all(type(entry) in _JSON_SCALARS for entry in entries)
-                if are_scalars and self._secret_names.keys().isdisjoint(entries):
+                if are_scalars and not self._may_hold_secret(entries):
                     return {name: entries}
                 return {name: [self.encode(e, f"{label}[{at}]") for at, e in enumerate(entries)]}
         if isinstance(value, Mapping):
@@ -247,12 +247,12 @@ class _JsonStateEncoder:
             return {name: items}
         return self._encode_object(value, label)
 
-    def _is_given_secret(self, text: str, label: str) -> bool:
-        """Return True for a secret of this process, and not for state that happens to equal one."""
-        if text not in self._secret_names:
+    def _may_hold_secret(self, scalars: list[Any]) -> bool:
+        """Search a list at once, since it may have a million file names."""
+        if not self._hides_secrets:
             return False
-        key = label.rpartition("[")[2]
-        return not is_ordinary_word(text) or is_secret(key, text)
+        text = "\n".join(entry for entry in scalars if type(entry) is str)
+        return any(secret in text for secret in find_given_secrets().values())
 
     def _encode_tensor(self, value: Tensor) -> dict[str, Any]:
         if is_dtensor(value):

@@ -210,6 +210,17 @@ def test_state_and_output_keep_a_word_that_is_also_a_password(monkeypatch):
     assert deserialize(text, []) == state | {"password": "made-up-two"}
 
 
+def test_a_secret_inside_a_longer_text_is_not_saved_either(monkeypatch):
+    def state(token):
+        return {"argv": ["a.py", f"--token={token}", 3], "header": f"Bearer {token}"}
+
+    as_new_process(monkeypatch, "--token=made-up-first")
+    text, _ = serialize(state("made-up-first"), "state", objects=True)
+    assert "made-up" not in text
+    as_new_process(monkeypatch, "--token=made-up-second")
+    assert deserialize(text, []) == state("made-up-second")
+
+
 def test_a_saved_secret_is_found_again_by_its_name(monkeypatch):
     as_new_process(monkeypatch, "--api-key=made-up-first", URL)
     text, _ = serialize({"key": "made-up-first", "files": [URL]}, "state", objects=True)
