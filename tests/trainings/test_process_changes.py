@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from pathlib import Path
+
+import pytest
 
 from hpctrain.errors import EXIT_STOPPED
 
@@ -45,6 +48,7 @@ def settings():
     found = {number.name: signal.getsignal(number) for number in signal.Signals}
     found |= {thread.name: True for thread in threading.enumerate()}
     found |= {"sys.setprofile": sys.getprofile(), "sys.settrace": sys.gettrace()}
+    found |= {"SystemExit.code": vars(SystemExit)["code"]}
     return found | {"sys.meta_path": list(sys.meta_path)}
 
 train(next(iter(loader)))  # torch changes some of its own functions at their first use
@@ -92,6 +96,7 @@ for epoch in track.epochs(2):
 """
 
 
+@pytest.mark.cold  # it shows what the import changes
 def test_the_manual_lists_what_a_plain_track_changes(run_ranks, tmp_path):
     (tmp_path / "train.py").write_text(SETUP + CHANGES)
     done = run_ranks(1, "train.py", cwd=tmp_path)
@@ -102,8 +107,11 @@ def test_the_manual_lists_what_a_plain_track_changes(run_ranks, tmp_path):
     rows = re.findall(
         r"^\| (.*?) \| (?:`import hpctrain`|all entry points|`track`) \|", table, re.M
     )
-    assert {*replaced, *others} == set(re.findall("`(.*?)`", " ".join(rows)))
-    assert len(replaced) <= 7
+    listed = set(re.findall("`(.*?)`", " ".join(rows)))
+    if sys.version_info >= (3, 12):
+        listed.remove("sys.exit")
+    assert {*replaced, *others} == listed
+    assert len(replaced) <= 5
     assert not {"sys.setprofile", "sys.settrace"} & {*others}
 
 
