@@ -132,11 +132,10 @@ class TrainingContext:
                 self._bind_rule_context(),
                 make_probe,
             )
-        self.single_samples = SingleSampleCheck(flat, data, train, self.preserve_rng_and_buffers)
+        preserve = self.preserve_rng_and_buffers
+        self.single_samples = SingleSampleCheck(flat, data, train, preserve)
         self.clock, sampler = self._build_clock_and_sampler(train, stored)
-        self.batchnorm_sync = BatchNormSync(
-            flat, data, inside, self.preserve_rng_and_buffers, stored
-        )
+        self.batchnorm_sync = BatchNormSync(flat, data, inside, preserve, stored)
         self.measurement = self._build_grad_noise_monitor()
         self.batch_controller = self._build_batch_controller(train)
         micro_batch = config.batch.micro_for(comm.size)
@@ -148,9 +147,8 @@ class TrainingContext:
         self.loss_terms = TrainingTerms(flat.module, self.device)
         self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
         seed = config.seed + self.replicas.replica_index
-        self.regularizers = RegularizerChain(
-            [(r.label, r.build(flat, seed)) for r in config.regulariser]
-        )
+        regularizers = [(r.label, r.build(flat, seed)) for r in config.regulariser]
+        self.regularizers = RegularizerChain(regularizers)
         self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm, self.collectives)
         self.eval_needs_two_samples = self.single_samples.fails_in_evaluation()
         """True if batch normalization forbids validation batches of a single sample."""
