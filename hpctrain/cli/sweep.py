@@ -44,8 +44,10 @@ def sweep(
     from hpctrain.config.resume_check import is_run_complete
     from hpctrain.config.toml_write import dict_to_toml
     from hpctrain.errors import UsageError
+    from hpctrain.launch.job_experiment import check_named_run, choose_job_name, record_launch
     from hpctrain.launch.job_spec import parse_seeds, split_command_line
     from hpctrain.launch.submit import write_versioned_file
+    from hpctrain.launch.submit_options import SubmitRequest
     from hpctrain.launch.sweep import run_sweep
     from hpctrain.launch.sweep_grid import expand_search_grid
 
@@ -56,8 +58,12 @@ def sweep(
         )
     # Validate all runs first: a mistake in the last must not waste the time of the others.
     runs = [load_config(config, [*(set_ or []), *variant.overrides]) for variant in variants]
-    out = out or Path("runs") / runs[-1].run.name
-    pairs = zip((variant.run_folder(out) for variant in variants), runs, strict=True)
+    request = SubmitRequest(config=config, set=set_ or ())
+    out = out or Path("runs", choose_job_name(request, runs[-1].run.name, script=""))
+    job_folder = Path(f"{out}.job")
+    planned = [variant.run_folder(out) for variant in variants]
+    check_named_run(request, job_folder, out, planned, script="")
+    pairs = zip(planned, runs, strict=True)
     complete = [folder for folder, run in pairs if is_run_complete(folder, run)]
     if dry_run:
         for variant in variants:
@@ -68,7 +74,8 @@ def sweep(
     tree, _, _ = merge_config_layers(config)
     config_text = dict_to_toml(tree)
     # All runs read a snapshot, because the user may edit the file during the sweep.
-    snapshot = write_versioned_file(f"{out}.job", "config.toml", lambda _: config_text)
+    snapshot = write_versioned_file(str(job_folder), "config.toml", lambda _: config_text)
+    record_launch(request, job_folder, out)
     code, folders = run_sweep(
         snapshot,
         variants,

@@ -8,7 +8,9 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -60,10 +62,10 @@ def choose_job_name(request: SubmitRequest, default: str, script: str) -> str:
     taken = {path.name.removesuffix(".job") for path in RUNS_DIR.glob(f"{default}*")}
     # Numbers with leading zeros belong to runs that were launched without a job.
     numbered = {name for name in taken if re.fullmatch(rf"{re.escape(default)}-[1-9]\d*", name)}
-    launch = _describe_request(request, request.program)
+    launch = _describe_request(request)
     passed_over: dict[str, Launch] = {}
     for name in (default, *sorted(numbered)):
-        known = _list_known_launches(request, name, RUNS_DIR / name, script)
+        known = _list_known_launches(request, RUNS_DIR / f"{name}.job", RUNS_DIR / name, script)
         is_own = any(not matching.count_differences(launch, earlier) for earlier in known)
         if is_own:
             return name
@@ -78,16 +80,25 @@ def choose_job_name(request: SubmitRequest, default: str, script: str) -> str:
     return name
 
 
-def check_named_run(request: SubmitRequest, name: str, out: Path, script: str) -> None:
+def check_named_run(
+    request: SubmitRequest, job_folder: Path, out: Path, runs: Sequence[Path], script: str
+) -> None:
     """Refuse a run folder whose checkpoints belong to another experiment.
+
+    Args:
+        request: The submission.
+        job_folder: The folder that records earlier submissions.
+        out: The run folder, or the prefix of a grid's run folders.
+        runs: The folders in which it would train.
+        script: The name of its script, or "".
 
     Raises:
         UsageError: The job would be refused when it starts.
     """
-    known = _list_known_launches(request, name, out, script)
-    if not known or not _has_trained(out):
+    known = _list_known_launches(request, job_folder, out, script)
+    if not known or not any(map(_has_trained, runs)):
         return
-    launch = _describe_request(request, request.program)
+    launch = _describe_request(request)
     closest = min(known, key=lambda earlier: matching.count_differences(launch, earlier, out))
     requested = matching.find_requested_run(value=find_continued_run(request))
     matching.check_same_experiment(launch, closest, out, requested)
@@ -99,18 +110,27 @@ def record_submitted_launch(request: SubmitRequest, job: BatchJob) -> None:
     Raises:
         WriteError: The folder cannot be written.
     """
-    path = Path(job.folder, _LAUNCHES_FILE)
+    record_launch(replace(request, program=job.user_argv), Path(job.folder), Path(job.out))
+
+
+def record_launch(request: SubmitRequest, job_folder: Path, out: Path) -> None:
+    """Note in the folder of a job or a sweep which experiment `out` is for.
+
+    Raises:
+        WriteError: The folder cannot be written.
+    """
+    path = job_folder / _LAUNCHES_FILE
     launches = read_json_object(path)
-    launches[str(Path(job.out))] = _describe_request(request, job.user_argv).model_dump()
+    launches[str(out)] = _describe_request(request).model_dump()
     try:
         write_atomic(path, json.dumps(launches, indent=1).encode(), PRIVATE_MODE)
     except OSError as error:
         raise make_write_error(path, error) from None
 
 
-def _describe_request(request: SubmitRequest, program: tuple[str, ...]) -> Launch:
-    if program:
-        launch = describe_launch(list_program_arguments(program))
+def _describe_request(request: SubmitRequest) -> Launch:
+    if request.program:
+        launch = describe_launch(list_program_arguments(request.program))
     else:
         launch = Launch()
         with suppress(ConfigError):  # it may need a grid's values, and is validated with them
@@ -118,10 +138,12 @@ def _describe_request(request: SubmitRequest, program: tuple[str, ...]) -> Launc
     return launch.model_copy(update={"job": JobIdentity()})  # a job may submit another one
 
 
-def _list_known_launches(request: SubmitRequest, name: str, out: Path, script: str) -> list[Launch]:
+def _list_known_launches(
+    request: SubmitRequest, job_folder: Path, out: Path, script: str
+) -> list[Launch]:
     """Return what was last submitted for a run folder and last launched in it, where known."""
     known = []
-    submitted = read_json_object(RUNS_DIR / f"{name}.job" / _LAUNCHES_FILE).get(str(out))
+    submitted = read_json_object(job_folder / _LAUNCHES_FILE).get(str(out))
     with suppress(ValidationError):  # it is missing or damaged
         known.append(Launch.model_validate(submitted))
     # A wrapper may give the training script other arguments than it has got itself.

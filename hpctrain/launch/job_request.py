@@ -73,7 +73,8 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     if not request.name and not request.out:
         name = choose_job_name(request, name, script)
     out = request.out or Path("runs", name)
-    check_named_run(request, name, out, script)
+    folder = f"runs/{name}.job"
+    check_named_run(request, Path(folder), out, [run.run_folder(out) for run in runs], script)
     configs = _load_run_configs(request, runs, out)
     variables = job_spec.parse_env_assignments(request.env)
     if continued := find_continued_run(request):  # PBS passes no variable on by itself
@@ -82,7 +83,6 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     rank_env = site.environment | variables
     binds, bind_warnings = _find_container_mounts(request, runs, out, rank_env)
     gpu_kind, gpus_per_node = job_spec.parse_gpu_type_and_count(request.gpus_per_node)
-    folder = f"runs/{name}.job"
     options = {field.name: getattr(site, field.name) for field in fields(JobResourceOptions)}
     # Whether the script calls `track` matters only for --stall.
     may_track = bool(request.stall) and not request.checkpoints

@@ -119,12 +119,17 @@ def test_the_minimal_slurm_script_continues_after_a_requeue(fakes, tmp_path):
         assert code == expected, output
 
 
-@pytest.mark.parametrize("is_manual", [False, True])
-def test_a_later_pbs_job_continues_with_its_own_number_and_scratch(is_manual, fakes, tmp_path):
-    Path("arguments").write_text('echo --job "$PBS_JOBID" --scratch "$TMPDIR/data"')
+@pytest.mark.parametrize("follow_up", ["as shipped", "only counted", "manual"])
+def test_a_later_pbs_job_continues_with_its_own_number_and_scratch(follow_up, fakes, tmp_path):
+    is_manual = follow_up == "manual"
+    time = "" if is_manual else "--time $(date +%s.%N)"
+    Path("arguments").write_text(f'echo --job "$PBS_JOBID" --scratch "$TMPDIR/data" {time}')
     path = f"{fakes.bin}:{system_path()}"
     pbs = Pbs.create(tmp_path / "pbs", nodes={"n1": 4, "n2": 4}, path=path)
     script = (JOBS / "minimal-pbs.sh").read_text()
+    if follow_up == "only counted":  # as in the copies that users have made of earlier versions
+        script = script.replace(",HPCTRAIN_SUCCEEDS=$PBS_JOBID", "")
+        script = script.replace("HPCTRAIN_ATTEMPT", "attempt")
     Path("job.sh").write_text(script.replace("    qsub ", "    true ") if is_manual else script)
     for _ in range(1 + is_manual):
         subprocess.run(["qsub", "job.sh"], env=os.environ | pbs.environment(), check=True)

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 
 from hpctrain.redaction import MASK
@@ -19,6 +20,10 @@ _LAUNCH_OPTION = re.compile(
 """Options with one value that says where or for how long a script runs, not what it trains."""
 _OUTPUT_OPTION = re.compile(r"out|save|log|run|work")
 _RESUME_MODES = {"--resume", "auto", "never"}
+_DATE = r"20\d\d(?:[-_.]?\d\d){2}"
+_TIME_OF_DAY = r"\d\d(?:[-_.:]?\d\d){1,2}"
+TIME = re.compile(rf"(?<!\d)(?:{_DATE}(?:[-_./T ]?{_TIME_OF_DAY})?|1\d{{9}}(?:\.\d+)?)(?!\d)")
+"""Matches a date with an optional time of day, or the seconds since 1970."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +34,12 @@ class Difference:
     before: list[str]
     after: list[str]
 
+    def count_changed_parts(self) -> int:
+        """Count the differing runs of letters and digits, apart from dates and times. Pure."""
+        texts = (" ".join(self.before), " ".join(self.after))
+        old, new = (re.findall(r"[^\W_]+", TIME.sub(" ", text)) for text in texts)
+        return sum(first != second for first, second in zip_longest(old, new))
+
 
 def find_own_arguments() -> list[str] | None:
     """Return the arguments of this process's script, or None in an interactive session."""
@@ -37,9 +48,9 @@ def find_own_arguments() -> list[str] | None:
         return None
     # A script may edit `sys.argv`, for example to hide the options that it has parsed from Hydra.
     module = getattr(getattr(main, "__spec__", None), "name", "").removesuffix(".__main__")
-    for index, word in enumerate(sys.orig_argv[1:], start=1):
-        if word != "-c" and word in (module, *sys.argv[:1]):
-            return sys.orig_argv[index + 1 :]
+    for name in (*sys.argv[:1], module):  # a module such as cProfile may have started the script
+        if name not in ("", "-c") and name in sys.orig_argv[1:]:
+            return sys.orig_argv[sys.orig_argv.index(name, 1) + 1 :]
     return sys.argv[1:]
 
 

@@ -35,6 +35,8 @@ class JobIdentity(BaseModel, frozen=True):
     """With hpctrain's restart logic, the prefix of the submission's records."""
     attempt: int = 1
     """With hpctrain's restart logic, the attempt's number in that submission."""
+    link: int = 1
+    """The job's position in a chain of PBS jobs that a user's own job script submits."""
     array: str = ""
     """The number of the job array, if this is a task of one."""
     task: str = ""
@@ -48,9 +50,10 @@ class JobIdentity(BaseModel, frozen=True):
             return False
         if self.id == earlier.id:
             return self.restart != earlier.restart
+        if self.predecessor == earlier.id or self.link > earlier.link:
+            return True
         # The jobs in between may have failed before they opened the run.
-        is_later = self.attempt > earlier.attempt + 1 and self.submission == earlier.submission
-        return is_later or self.predecessor == earlier.id
+        return self.attempt > earlier.attempt + 1 and self.submission == earlier.submission
 
     def explains(self, difference: Difference, earlier: JobIdentity) -> bool:
         """Return True if an option differs only by the two jobs' numbers, hosts and scratch."""
@@ -94,6 +97,7 @@ def identify_job(environment: Mapping[str, str] = os.environ) -> JobIdentity:
         predecessor=environment.get(PREDECESSOR_ENV, ""),
         submission=reports[1] if reports else "",
         attempt=attempt,
+        link=1 if reports else _read_link(environment),
         array=parse_job_number(environment.get("SLURM_ARRAY_JOB_ID", job_id)) if task else "",
         task=task,
         values={"host": socket.gethostname().partition(".")[0], **scratch},
@@ -109,6 +113,14 @@ def _describe_restart(environment: Mapping[str, str], job_id: str, attempt: int)
         with suppress(OSError):
             counts.append(str(nodes.stat().st_mtime_ns))
     return "" if set(counts) == {"0"} else " ".join(counts)
+
+
+def _read_link(environment: Mapping[str, str]) -> int:
+    """Return the count of a PBS job script that resubmits itself with `qsub -v attempt=N`."""
+    count = environment.get("attempt", "")
+    # Such a job has no other sign of its predecessor. A task of an array has none at all.
+    is_single_job = "PBS_JOBID" in environment and "PBS_ARRAY_INDEX" not in environment
+    return int(count) if is_single_job and count.isdecimal() else 1
 
 
 def _is_short(value: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import shlex
@@ -34,7 +35,9 @@ def find_requested_run(start: Path = Path(), value: str = "") -> Path | None:
     if not value:
         return None
     folder = start / os.path.expanduser(value)
-    if not folder.is_dir():
+    # A grid has only folders with this prefix, and a queued job has only its own folder.
+    prefix = glob.escape(str(folder))
+    if not (folder.is_dir() or glob.glob(f"{prefix}.job") or glob.glob(f"{prefix}-[!0-9]*")):
         raise UsageError(
             f"{CONTINUE_VAR}={value}: no such folder. Give the run to continue, as in "
             f"{CONTINUE_VAR}=runs/train-001, or unset the variable"
@@ -188,7 +191,10 @@ def list_closest_runs(launch: Launch, launches: Mapping[Path, Launch]) -> list[P
         if has_other_settings and launch.arguments is not None and _is_of_this_process(run):
             continue  # the script has gone on to its next configuration
         if not n_differences or launch.job.is_restart_of(earlier.job):
-            distances[run] = (n_differences, has_other_settings)
+            # Another time matters less than another fold, also within `--tag fold1-20250131`.
+            differences = _list_unexplained(launch, earlier, None)
+            n_parts = sum(each.count_changed_parts() for each in differences)
+            distances[run] = (n_parts, n_differences, has_other_settings)
     return [run for run, distance in distances.items() if distance == min(distances.values())]
 
 

@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import glob
-import re
 from pathlib import Path
 
+from hpctrain.runs.experiment.arguments import TIME
 from hpctrain.runs.experiment.launch_record import Launch, read_launch
 from hpctrain.runs.experiment.matching import list_closest_runs
 from hpctrain.runs.lock.select_run_folder import list_resumable_runs
 from hpctrain.runs.status import parse_job_number
-
-_DATE = r"20\d\d(?:[-_.]?\d\d){2}"
-_TIME_OF_DAY = r"\d\d(?:[-_.:]?\d\d){1,2}"
-_TIME = re.compile(rf"(?<!\d)(?:{_DATE}(?:[-_./T ]?{_TIME_OF_DAY})?|1\d{{9}}(?:\.\d+)?)(?!\d)")
-"""Matches a date with an optional time of day, or the seconds since 1970."""
 
 
 def find_run_of_earlier_attempt(folder: Path, launch: Launch) -> Path | None:
@@ -23,10 +18,10 @@ def find_run_of_earlier_attempt(folder: Path, launch: Launch) -> Path | None:
     Without this, every job would start the training over.
     """
     job = launch.job
-    if not (job.restart or job.predecessor) or folder.exists():
+    if not (job.restart or job.predecessor or job.link > 1) or folder.exists():
         return None
     # Hydra puts a slash between the date and the time.
-    pattern = _TIME.sub(lambda time: "*/*" if "/" in time[0] else "*", glob.escape(str(folder)))
+    pattern = TIME.sub(lambda time: "*/*" if "/" in time[0] else "*", glob.escape(str(folder)))
     paths = {Path(path) for path in glob.glob(pattern)}
     if job.predecessor:
         paths.add(Path(str(folder).replace(job.id, job.predecessor)))

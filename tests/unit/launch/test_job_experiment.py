@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from hpctrain.cli.main import app
 from hpctrain.errors import UsageError
 from hpctrain.launch import job_experiment
 from hpctrain.launch.job_request import build_job_from_request
@@ -63,11 +65,51 @@ def test_a_named_run_of_another_experiment_is_refused_at_the_submission(monkeypa
     submit("train.py --fold 1", name="a", env=["HPCTRAIN_CONTINUE=runs/a"])
 
 
-def test_two_configuration_files_of_one_name_get_two_runs():
+@pytest.fixture
+def files():
+    """Two configuration files that have one name and different seeds."""
     files = [Path(folder, "config.toml") for folder in "ab"]
     for seed, file in enumerate(files):
         file.parent.mkdir()
         file.write_text(f'base = "{DIGITS}"\nname = "config"\nseed = {seed}')
+    return files
+
+
+def test_two_configuration_files_of_one_name_get_two_runs(files):
     assert [submit(config=file).out for file in files] == ["runs/config", "runs/config-2"]
     files[0].write_text(files[0].read_text().replace("seed = 0", "seed = 7"))
     assert submit(config=files[0], set=["lr.base=0.3"]).out == "runs/config"
+
+
+def test_a_named_array_of_another_file_is_refused(files, monkeypatch):
+    grid = {"grid": ["lr.base=0.1,0.2"], "name": "a"}
+    submit(config=files[0], **grid)
+    trained = Path("runs/a-base-0.2")
+    trained.mkdir()
+    monkeypatch.setattr(job_experiment, "has_checkpoint", lambda run: run == trained)
+    submit(config=files[0], **grid)
+    with pytest.raises(UsageError, match="HPCTRAIN_CONTINUE=runs/a "):
+        submit(config=files[1], **grid)
+    submit(config=files[1], env=["HPCTRAIN_CONTINUE=runs/a"], **grid)
+
+
+def test_a_sweep_continues_no_run_of_another_file(files, monkeypatch):
+    prefixes = []
+
+    def run_sweep(config, variants, out, **_):
+        prefixes.append(str(out))
+        return 0, []
+
+    def sweep(file, *options):
+        return CliRunner().invoke(app, ["sweep", str(file), "--grid=lr.base=0.1,0.2", *options])
+
+    monkeypatch.setattr("hpctrain.launch.sweep.run_sweep", run_sweep)
+    monkeypatch.setattr(job_experiment, "has_checkpoint", lambda _: True)
+    for file in (*files, *files):
+        sweep(file)
+    assert prefixes == ["runs/config", "runs/config-2"] * 2
+    assert sweep(files[0], "--out=elsewhere/a").exit_code == 0
+    assert "HPCTRAIN_CONTINUE=elsewhere/a " in str(sweep(files[1], "--out=elsewhere/a").exception)
+    monkeypatch.setenv("HPCTRAIN_CONTINUE", "runs/config")
+    sweep(files[1])
+    assert prefixes[-1] == "runs/config"

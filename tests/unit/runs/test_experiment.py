@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from importlib.machinery import ModuleSpec
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,10 @@ def task(array: int, index: int) -> dict[str, str]:
 
 def attempt(job: str, number: int) -> dict[str, str]:
     return {"PBS_JOBID": job, "HPCTRAIN_REPORTS": f"/runs/a.job/job-001.{job}.attempt-{number}"}
+
+
+def pbs(number: int, **variables: str) -> dict[str, str]:
+    return {"PBS_JOBID": f"{number}.s", **variables}
 
 
 def store(earlier: Launch | dict, path: Path = RUN, state: str = "stopped") -> Path:
@@ -119,6 +124,11 @@ def test_only_the_arguments_that_define_an_experiment_count(before, after, is_sa
         ("--try 0", slurm(700), "--try 1", slurm(701, HPCTRAIN_SUCCEEDS="700"), True),
         ("--try 0", attempt("7.s", 1), "--try 1", attempt("7.s", 2), True),
         ("--try 0", attempt("7.s", 1), "--try 2", attempt("9.s", 3), True),
+        ("--tag 20250131", pbs(7), "--tag 20250201", pbs(8, attempt="2"), True),
+        ("/x/a", pbs(8, attempt="9"), "/x/b", pbs(9, attempt="10"), True),
+        ("--fold 0", pbs(8, attempt="2"), "--fold 1", pbs(9), False),
+        ("--fold 0", pbs(8, attempt="2"), "--fold 1", pbs(9, attempt="2"), False),
+        ("--fold 0", pbs(8), "--fold 1", pbs(9, attempt="first"), False),
     ],
 )
 def test_a_job_continues_its_own_run_and_no_other(before, old_job, after, new_job, is_same):
@@ -154,6 +164,20 @@ def test_each_launch_of_a_requeued_loop_finds_its_own_run(capsys):
     assert not capsys.readouterr().err
     assert choose("--fold 0 --time 20") is None
     assert "HPCTRAIN_CONTINUE=runs/x-002" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "form", ["--fold {} --day {}", "{} {}", "--tag fold{}-{}", "--tag={}_run{}-1200"]
+)
+@pytest.mark.parametrize("job", [slurm(700, 1), pbs(701, attempt="2")])
+def test_a_restart_tells_a_new_date_from_another_fold(form, job):
+    first = slurm(700) if "SLURM_JOB_ID" in job else pbs(700)
+    # The second fold began after midnight, so it has the date of the restart.
+    done = store(launch(form.format(0, "20250131"), **first), Path("runs/x-001"), "complete")
+    stopped = store(launch(form.format(1, "20250201"), **first), Path("runs/x-002"))
+    for fold, expected in ((0, None), (1, stopped)):
+        later = launch(form.format(fold, "20250201"), **job)
+        assert matching.choose_own_run(later, [stopped, done], [stopped]) == expected
 
 
 @pytest.mark.parametrize(
@@ -218,6 +242,9 @@ def test_arguments_count_even_if_the_script_removes_them(monkeypatch):
     monkeypatch.setattr(sys.modules["__main__"], "__file__", "train.py", raising=False)
     monkeypatch.setattr(sys, "argv", ["train.py"])
     monkeypatch.setattr(sys, "orig_argv", ["python", "-u", "train.py", "--fold", "1"])
+    assert find_own_arguments() == ["--fold", "1"]
+    monkeypatch.setattr(sys.modules["__main__"], "__spec__", ModuleSpec("cProfile", None))
+    sys.orig_argv[1:2] = ["-m", "cProfile", "-o", "times"]
     assert find_own_arguments() == ["--fold", "1"]
     monkeypatch.delattr(sys.modules["__main__"], "__file__")
     assert find_own_arguments() is None
