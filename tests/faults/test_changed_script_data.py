@@ -28,6 +28,18 @@ for epoch in track.epochs(2):
 """
 
 
+def test_a_requeue_accepts_new_noise_but_not_a_sorted_table(jobs):
+    noisy = 'numpy.load("table.npy") + numpy.random.default_rng().random((24, 3))'
+    (jobs.folder / "train.py").write_text(SCRIPT.replace('numpy.load("table.npy")', noisy))
+    table = np.random.default_rng(0).random((24, 3))
+    ordered = table[table[:, 0].argsort()]
+    for count, (rows, code) in enumerate([(table, EXIT_STOPPED), (ordered, EXIT_DATA), (table, 0)]):
+        np.save(jobs.folder / "table.npy", rows)
+        slurm = {"SLURM_JOB_ID": "4711", "SLURM_RESTART_COUNT": str(count)}
+        job = jobs.command(2, "run", "--ddp", "--out", "run", "train.py", **slurm)
+        assert job.wait() == code, job.text()
+
+
 def test_a_sorted_table_is_refused_and_the_run_stays_resumable(jobs):
     (jobs.folder / "train.py").write_text(SCRIPT)
     table = np.random.default_rng(0).random((24, 3))

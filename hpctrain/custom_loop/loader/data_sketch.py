@@ -14,7 +14,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sized
 from pathlib import PurePath
-from typing import Any, TypedDict
+from typing import Any, Literal, TypedDict
 
 import numpy as np
 import torch
@@ -35,6 +35,12 @@ _MAX_FIELDS = 16
 _MAX_DEPTH = 3
 _FILE_NAME = re.compile(r"\.\w{2,8}$")
 _NUMBERS = (int, float, np.integer, np.floating, np.bool_)
+_FEW_VALUES = 10
+
+LENGTH = "length"
+"""Stands for the dataset's own length among the names of columns."""
+
+Kind = Literal["names", "sorted files", "unsorted files", "few values", "many values"]
 
 
 class ColumnSketch(TypedDict):
@@ -43,6 +49,8 @@ class ColumnSketch(TypedDict):
     length: int
     projections: list[float]
     tolerance: float
+    kind: Kind
+    """What the column holds, which tells whether chance can change it or keep it the same."""
 
 
 class DataSketch(TypedDict):
@@ -50,8 +58,6 @@ class DataSketch(TypedDict):
 
     length: int
     columns: dict[str, ColumnSketch]
-    has_unsorted_files: bool
-    """True if the order may be that of a folder's listing, which differs between file systems."""
 
 
 @never_raises
@@ -60,44 +66,60 @@ def sketch_data(loader: Any) -> DataSketch | None:
     if isinstance(loader.dataset, IterableDataset) or not isinstance(loader.dataset, Sized):
         return None
     columns = {}
-    has_unsorted_files = False
-    for name, length, rows in held_columns.sample_columns(loader):
-        if isinstance(rows, np.ndarray):
-            columns[name] = _sketch_matrix(rows, length)
-            continue
-        fields = defaultdict(list)
-        for row in rows:
-            for path, value in _split_fields(row, name, depth=0):
-                fields[path].append(value)
-        for path, values in fields.items():
-            if isinstance(values[0], str) and values.count(values[0]) == len(values):
-                continue  # such as the name of the folder, which staging changes
-            has_unsorted_files |= _are_unsorted_files(values)
-            columns[path] = _sketch_matrix(_to_matrix(values), length)
-    return {
-        "length": len(loader.dataset),
-        "columns": columns,
-        "has_unsorted_files": has_unsorted_files,
-    }
+    for name, length, rows, are_names in held_columns.sample_columns(loader):
+        for path, values_BD, kind in _list_matrices(name, rows):
+            # Equal rows tell no samples apart. They are an empty cache, a folder or a time.
+            if are_names or len(values_BD) == 1 or (values_BD != values_BD[:1]).any():
+                columns[path] = _sketch_matrix(values_BD, length, "names" if are_names else kind)
+    return {"length": len(loader.dataset), "columns": columns}
 
 
-def describe_difference(before: DataSketch, now: DataSketch) -> str:
-    """Return how the data certainly differs, or "". A column that only one has is no change."""
-    shared = [name for name in before["columns"] if name in now["columns"]]
-    # A dataset's own length counts only as a last resort, since it may be a number of steps.
-    if not shared and before["length"] != now["length"]:
-        return f"the dataset had {before['length']:,} samples and now has {now['length']:,}"
-    for name in shared:
-        old, new = before["columns"][name], now["columns"][name]
-        if old["length"] != new["length"]:
-            return f"{name} had {old['length']:,} rows and now has {new['length']:,}"
+def describe_differences(before: DataSketch, now: DataSketch) -> dict[str, str]:
+    """Return how each column certainly differs. A column that only one has is no change."""
+    differences = {}
+    shared = {name: old for name, old in before["columns"].items() if name in now["columns"]}
+    for name, old in shared.items():
+        new = now["columns"][name]
         distance = math.dist(old["projections"], new["projections"]) / math.sqrt(_PROJECTIONS)
-        if distance > max(old["tolerance"], new["tolerance"]):
-            return f"{name} has other values or another order"
-    return ""
+        if old["kind"] == "names":
+            if distance or old["length"] != new["length"]:
+                differences[name] = f"{name} has other names"
+        elif old["length"] != new["length"]:
+            differences[name] = f"{name} had {old['length']:,} rows and now has {new['length']:,}"
+        elif distance > max(old["tolerance"], new["tolerance"]):
+            differences[name] = f"{name} has other values or another order"
+    # A dataset's own length counts only as a last resort, since it may be a number of steps.
+    if all(old["kind"] == "names" for old in shared.values()) and before["length"] != now["length"]:
+        differences[LENGTH] = (
+            f"the dataset had {before['length']:,} samples and now has {now['length']:,}"
+        )
+    return differences
 
 
-def _sketch_matrix(values_BD: NDArray[Any], length: int) -> ColumnSketch:
+def _list_matrices(
+    name: str, rows: list[Any] | NDArray[Any]
+) -> Iterator[tuple[str, NDArray[Any], Kind]]:
+    """Yield the name, the numbers and the kind of each field that some rows have."""
+    if isinstance(rows, np.ndarray):
+        yield name, rows, _classify_numbers(rows)
+        return
+    fields = defaultdict(list)
+    for row in rows:
+        for path, value in _split_fields(row, name, depth=0):
+            fields[path].append(value)
+    for path, values in fields.items():
+        values_BD = _to_matrix(values)
+        if all(isinstance(value, str) and _FILE_NAME.search(value) for value in values):
+            yield path, values_BD, "sorted files" if values == sorted(values) else "unsorted files"
+        else:
+            yield path, values_BD, _classify_numbers(values_BD)
+
+
+def _classify_numbers(values_BD: NDArray[Any]) -> Kind:
+    return "few values" if len(np.unique(values_BD)) <= _FEW_VALUES else "many values"
+
+
+def _sketch_matrix(values_BD: NDArray[Any], length: int, kind: Kind) -> ColumnSketch:
     values_BD = np.nan_to_num(values_BD.astype(np.float64), posinf=0, neginf=0)
     values_BD = values_BD.clip(-_LARGEST_VALUE, _LARGEST_VALUE)  # so that no sum overflows
     values_N = values_BD.ravel()
@@ -110,6 +132,7 @@ def _sketch_matrix(values_BD: NDArray[Any], length: int) -> ColumnSketch:
         "length": length,
         "projections": [float((values_N * signs_N).sum()) for signs_N in signs],
         "tolerance": _TOLERANCE_OF_SPREAD * spread + _TOLERANCE_OF_SIZE * size,
+        "kind": kind,
     }
 
 
@@ -148,8 +171,3 @@ def _to_matrix(values: list[Any]) -> NDArray[np.float64]:
 def _hash_text(text: str) -> int:
     """Hash a text. Of a path only the last name counts, which stays when the files are copied."""
     return zlib.crc32(os.path.basename(text).encode(errors="replace"))
-
-
-def _are_unsorted_files(values: list[Any]) -> bool:
-    are_files = all(isinstance(value, str) and _FILE_NAME.search(value) for value in values)
-    return are_files and values != sorted(values)

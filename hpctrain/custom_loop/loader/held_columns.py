@@ -7,7 +7,7 @@ Tensors, arrays, lists and tables can be read directly. Whatever a dataset compu
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Sized
+from collections.abc import Iterable, Iterator, Sized
 from types import FunctionType
 from typing import Any, NamedTuple
 
@@ -38,6 +38,8 @@ class Column(NamedTuple):
     """The number of rows from which these were taken."""
     rows: list[Any] | NDArray[Any]
     """Python objects, or a matrix of numbers."""
+    are_names: bool = False
+    """True if the rows are not samples, but the sorted names of classes or of a table's columns."""
 
 
 def sample_columns(loader: Any) -> Iterator[Column]:
@@ -100,10 +102,13 @@ def _sample(
     elif _is_instance(data, "pandas", "Series"):
         yield Column(name, length, data.iloc[positions].tolist())
     elif _is_instance(data, "pandas", "DataFrame"):
-        table = data.iloc[positions, spread_positions(data.shape[1], _MAX_MEMBERS)]
+        yield _list_names(f"{name}.columns", data.columns)
+        # Selecting rows and columns at once would copy whole columns.
+        table = data.iloc[positions].iloc[:, spread_positions(data.shape[1], _MAX_MEMBERS)]
         for key, values in table.items():
             yield Column(f"{name}[{key!r}]", length, values.tolist())
     elif _is_instance(data, "datasets.arrow_dataset", "Dataset"):
+        yield _list_names(f"{name}.column_names", data.column_names)
         # This format skips the user's transforms and the decoding of images.
         table = data.with_format("arrow")[positions.tolist()]
         for field in list(table.schema)[:_MAX_MEMBERS]:
@@ -131,7 +136,7 @@ def _sample_attributes(
     attributes = getattr(dataset, "__dict__", {})
     classes: Any = attributes.get("classes")
     if type(classes) in _SEQUENCES:
-        yield Column(f"{name}.classes", len(classes), sorted(map(str, classes))[:_ROWS])
+        yield _list_names(f"{name}.classes", classes)
     n_samples = len(dataset)
     used = _find_used_names(type(dataset))
     for key in sorted(attributes.keys() & used - {"classes"}):
@@ -142,6 +147,12 @@ def _sample_attributes(
             # A longer one is cut into samples, as tokens are. A shorter one is usually a setting.
             elif n_rows > n_samples or isinstance(member, Dataset):
                 yield from _sample_all(member, path, depth)
+
+
+def _list_names(name: str, values: Iterable[Any]) -> Column:
+    """Return names as a column. They are sorted, because they may come from a set."""
+    names = sorted(map(str, values))
+    return Column(name, len(names), names[:_ROWS], are_names=True)
 
 
 def _list_members(value: Any, name: str, n_samples: int) -> list[tuple[str, Any]]:

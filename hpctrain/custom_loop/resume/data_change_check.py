@@ -1,27 +1,31 @@
-"""Refuses to resume a script on other rows than those that its checkpoint was trained on."""
+"""Refuses to resume a script on other rows than those that its checkpoint was trained on.
+
+Some scripts build other data in every job, from an unseeded generator or the order of a set. That
+first shows at a restart, when nobody is there to answer a refusal. So a restart is refused only if
+something proves that the difference is not of the script's own making.
+"""
 
 from __future__ import annotations
 
 import json
-import random
 import zlib
 from collections.abc import Mapping
-from typing import TypedDict
-
-import numpy as np
-import torch
+from typing import NamedTuple, TypedDict
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
-from hpctrain.custom_loop.loader.data_sketch import DataSketch, describe_difference, sketch_data
+from hpctrain.custom_loop.loader.data_sketch import (
+    LENGTH,
+    DataSketch,
+    describe_differences,
+    sketch_data,
+)
 from hpctrain.custom_loop.loader.split_check import refuse_different_splits
+from hpctrain.custom_loop.resume.input_files import FileHashes, InputFiles
 from hpctrain.custom_loop.resume.kept_split import encode_split, restore_split
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.errors import DataError
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.transport.communicator import Communicator
-
-_UNUSED_POSITION = 623
-"""A Mersenne Twister that has drawn nothing yet stands at this position, or at the next."""
 
 
 class _Fingerprint(TypedDict):
@@ -34,16 +38,24 @@ class _Fingerprint(TypedDict):
     is_common: bool
     """True if all ranks have the same data."""
     split: str | None
-    """The result of `encode_split` on a single rank. Several ranks must agree on their split."""
-    generators: list[int] | None
-    """The result of `_identify_generators`; None once two jobs have built the same data."""
+    """The result of `encode_split`, if all ranks have the same data."""
+    repeated: list[str]
+    """The columns that two jobs have built alike, and not by chance."""
+    files: FileHashes
+    """The script's input files on rank 0."""
+
+
+class _Change(NamedTuple):
+    """How one column differs from the checkpoint's."""
+
+    text: str
+    ends_job: bool
 
 
 class DataChangeCheck:
     """Compares the data of the tracked loaders with that of the checkpoint.
 
-    A script that changes its data while it runs is not compared from then on. Create this object
-    before the random generators are restored.
+    What a script changes while it runs, such as a cache, is not compared.
 
     Args:
         comm: The communicator of the training ranks.
@@ -60,11 +72,11 @@ class DataChangeCheck:
         self._comm = comm
         self._loaders = loaders
         self._warnings = warnings
-        self._generators = _identify_generators()
+        self._files: InputFiles | None = None
         self._fingerprints: dict[str, _Fingerprint | None] = {}
         """Equal on all ranks. None stands for data that the script changes itself."""
-        self._changes: dict[str, tuple[str, bool]] = {}
-        """How a loader's data differs from the checkpoint's, and whether that ends this job."""
+        self._changes: dict[str, dict[str, _Change]] = {}
+        """The changes that `compare` has found, by loader and column."""
 
     def begin_run(self) -> None:
         """Check how a new run's ranks have split the data, and take its fingerprints. Collective.
@@ -84,11 +96,12 @@ class DataChangeCheck:
             is_restart: True if a submission has started this job to continue its earlier one.
         """
         stored: dict[str, _Fingerprint | None] = json.loads(record.get("data", "{}"))
-        if is_restart and self._comm.size == 1:
-            self._restore_unseeded_splits(stored)
+        if is_restart:
+            self._restore_splits(stored)
         sketches = self._sketch_loaders()
         current = self._take_fingerprints(sketches)
         self._fingerprints = dict(current)
+        changed_file = self._find_changed_file(stored)
         for name, now in current.items():
             before = stored.get(name, self._comm.broadcast_json(self._read_length(name)))
             if before is None and name in stored:
@@ -97,16 +110,21 @@ class DataChangeCheck:
                 continue
             # Ranks with their own parts may have changed places, so any of them may have rank 0's.
             own = sketches.get(name)
-            differences = self._comm.allgather_json(
-                describe_difference(before["sketch"], own) if own else ""
+            by_rank = self._comm.allgather_json(
+                describe_differences(before["sketch"], own) if own else {}
             )
-            if all(differences):
-                # A script that builds other data in every job shows that only at a restart, when
-                # nobody is there to answer a refusal.
-                is_refused = not (is_restart and _may_vary_by_job(before, now))
-                self._changes[name] = differences[0], is_refused
-            elif before["sketch"]["columns"]:
-                now["generators"] = None
+            differences = min(by_rank, key=len)
+            now["repeated"] = _list_repeated(before, now, differences)
+            cause = f", and {changed_file} has other contents" if changed_file else ""
+            self._changes[name] = {
+                column: _Change(
+                    text + cause,
+                    ends_job=not is_restart
+                    or bool(cause)
+                    or _rules_out_chance(column, before, now),
+                )
+                for column, text in differences.items()
+            }
 
     def refuse_changes(self) -> None:
         """Refuse the data that `compare` has found to differ, before it is used. Collective.
@@ -116,40 +134,54 @@ class DataChangeCheck:
         Raises:
             DataError: On all ranks, if the data has changed and the user has not accepted that.
         """
-        changes, self._changes = self._changes, {}
-        if changes:
+        if any(self._changes.values()):
             self._forget_data_that_script_changes()
-        for name, (difference, is_refused) in changes.items():
-            if self._fingerprints[name] is None:
-                continue
-            text = (
-                f"the data of {name} has changed since the checkpoint: {difference}. The run may "
-                "then validate on samples that it has trained on"
-            )
-            if is_refused and not self._warnings.is_ignored("dataset"):
-                raise DataError(
-                    f"{text}. Restore the data, or begin a run in another folder. A script must "
-                    "draw its data and its split from a fixed seed, and sort its lists of files. "
-                    'To continue on the new data, pass ignore_warnings=["dataset"]'
-                )
-            self._warnings.warn(
-                "dataset",
-                f"{text}. Draw the data and its split from a fixed seed, and sort lists of files",
-            )
+        changes, self._changes = self._changes, {}
+        for name, by_column in changes.items():
+            fingerprint = self._fingerprints[name]
+            kept = {LENGTH, *fingerprint["sketch"]["columns"]} if fingerprint else set()
+            if found := [change for column, change in by_column.items() if column in kept]:
+                self._report(name, max(found, key=lambda change: change.ends_job))
 
     def checkpoint_entries(self) -> LoopRecord:
         """Return the fingerprints for a checkpoint. Collective."""
         if not self._fingerprints:
             return {}
         self._forget_data_that_script_changes()
+        files = self._comm.broadcast_json(self._files.hashes() if self._files else {})
+        for fingerprint in filter(None, self._fingerprints.values()):
+            fingerprint["files"] = files
         return {"data": json.dumps(self._fingerprints)}
 
-    def _restore_unseeded_splits(self, stored: Mapping[str, _Fingerprint | None]) -> None:
-        """Give each loader its earlier samples, if the script may have drawn others."""
+    def _report(self, name: str, change: _Change) -> None:
+        text = (
+            f"the data of {name} has changed since the checkpoint: {change.text}. The run may "
+            "then validate on samples that it has trained on"
+        )
+        advice = (
+            "A script must draw its data and its split from a fixed seed, and sort its sets and "
+            "its lists of files"
+        )
+        if change.ends_job and not self._warnings.is_ignored("dataset"):
+            raise DataError(
+                f"{text}. Restore the data, or begin a run in another folder. {advice}. To "
+                'continue on the new data, pass ignore_warnings=["dataset"]'
+            )
+        self._warnings.warn("dataset", f"{text}. {advice}")
+
+    def _restore_splits(self, stored: Mapping[str, _Fingerprint | None]) -> None:
+        """Give each loader its earlier samples, in case the script has drawn others. Local."""
         for name, loader in self._loaders.items():
             before = stored.get(name)
-            if before and before["split"] and _is_unseeded(before, self._generators):
+            # On another world size, the ranks may have their own parts of one dataset.
+            if before and before["split"] and before["layout"][0] == self._comm.size:
                 restore_split(loader.data_loader.dataset, before["split"])
+
+    def _find_changed_file(self, stored: Mapping[str, _Fingerprint | None]) -> str:
+        """Return the name of an input file that has other contents now, or "". Collective."""
+        before = next(filter(None, stored.values()), None)
+        name = self._files.find_changed(before["files"]) if self._files and before else ""
+        return str(self._comm.broadcast_json(name))
 
     def _sketch_loaders(self) -> dict[str, DataSketch | None]:
         return {name: sketch_data(loader.data_loader) for name, loader in self._loaders.items()}
@@ -160,18 +192,22 @@ class DataChangeCheck:
         """Return rank 0's fingerprints, given this rank's sketches. Collective."""
         hashes = {name: zlib.crc32(json.dumps(s).encode()) for name, s in sketches.items()}
         by_rank = self._comm.allgather_json(hashes)
-        is_alone = self._comm.size == 1
-        own = {
-            name: _Fingerprint(
-                sketch=sketch,
-                layout=[self._comm.size, self._loaders[name].wrapped_batch_size],
-                is_common=all(other.get(name) == hashes[name] for other in by_rank),
-                split=encode_split(self._loaders[name].data_loader.dataset) if is_alone else None,
-                generators=self._generators,
-            )
-            for name, sketch in sketches.items()
-            if sketch
-        }
+        own = {}
+        if self._comm.rank == 0 and any(sketches.values()):
+            datasets = {name: loader.data_loader.dataset for name, loader in self._loaders.items()}
+            self._files = InputFiles(datasets.values())
+            for name, sketch in sketches.items():
+                if sketch is None:
+                    continue
+                is_common = all(other.get(name) == hashes[name] for other in by_rank)
+                own[name] = _Fingerprint(
+                    sketch=sketch,
+                    layout=[self._comm.size, self._loaders[name].wrapped_batch_size],
+                    is_common=is_common,
+                    split=encode_split(datasets[name]) if is_common else None,
+                    repeated=[],
+                    files={},
+                )
         fingerprints: dict[str, _Fingerprint] = self._comm.broadcast_json(own)
         return fingerprints
 
@@ -182,53 +218,64 @@ class DataChangeCheck:
         if not sizes or not sizes["samples"]:
             return None
         return _Fingerprint(
-            sketch=DataSketch(length=sizes["samples"], columns={}, has_unsorted_files=False),
+            sketch=DataSketch(length=sizes["samples"], columns={}),
             layout=[sizes["ranks"], sizes["batch size"]],
             is_common=False,
             split=None,
-            generators=[],
+            repeated=[],
+            files={},
         )
 
     def _forget_data_that_script_changes(self) -> None:
-        """Drop the fingerprint of each loader whose data has changed in this job. Collective."""
-        changed = []
-        if self._comm.rank == 0:
-            changed = [
-                name
-                for name, fingerprint in self._fingerprints.items()
-                if fingerprint
-                and fingerprint["sketch"] != sketch_data(self._loaders[name].data_loader)
-            ]
-        self._fingerprints |= dict.fromkeys(self._comm.broadcast_json(changed))
+        """Drop the columns that have changed in this job, or all with the length. Collective."""
+        fingerprints = {name: each for name, each in self._fingerprints.items() if each}
+        sketches = self._comm.broadcast_json(self._sketch_loaders() if self._comm.rank == 0 else {})
+        for name, fingerprint in fingerprints.items():
+            before, now = fingerprint["sketch"], sketches[name]
+            if now is None or now["length"] != before["length"]:
+                self._fingerprints[name] = None
+                continue
+            for column, sketch in list(before["columns"].items()):
+                if now["columns"].get(column) != sketch:
+                    del before["columns"][column]
+                    if column.endswith(".indices"):  # the script chooses its samples as it goes
+                        fingerprint["split"] = None
 
 
 def _are_comparable(before: _Fingerprint, now: _Fingerprint) -> bool:
     """Return False if another world size or batch size may explain a difference."""
     if before["layout"] == now["layout"]:
         return True
-    return before["is_common"] and now["is_common"] and _lengths(before) == _lengths(now)
+    old, new = before["sketch"], now["sketch"]
+    has_same_lengths = old["length"] == new["length"] and all(
+        column["length"] == new["columns"].get(name, column)["length"]
+        for name, column in old["columns"].items()
+    )
+    return before["is_common"] and now["is_common"] and has_same_lengths
 
 
-def _lengths(fingerprint: _Fingerprint) -> list[int]:
-    sketch = fingerprint["sketch"]
-    return [sketch["length"], *(column["length"] for column in sketch["columns"].values())]
+def _list_repeated(
+    before: _Fingerprint, now: _Fingerprint, differences: Mapping[str, str]
+) -> list[str]:
+    """Return the columns that will be alike in every job, because they have been in two."""
+    columns = now["sketch"]["columns"]
+    # A folder may be listed in another order on the next node.
+    if any(column["kind"] == "unsorted files" for column in columns.values()):
+        return []
+    # A few labels that are numbered in the order of a set often come out alike by chance.
+    return [
+        name
+        for name, column in columns.items()
+        if name in before["sketch"]["columns"] and name not in differences
+        if column["kind"] != "few values"
+    ]
 
 
-def _may_vary_by_job(before: _Fingerprint, now: _Fingerprint) -> bool:
-    """Return True if unseeded random numbers or a folder's order may explain a difference."""
-    return _is_unseeded(before, now["generators"]) or before["sketch"]["has_unsorted_files"]
-
-
-def _is_unseeded(before: _Fingerprint, generators: list[int] | None) -> bool:
-    return before["generators"] not in (None, generators)
-
-
-def _identify_generators() -> list[int]:
-    """Return numbers that differ between two jobs if the script uses unseeded global generators."""
-    _, (*python_words, python_position), _ = random.getstate()
-    numpy_state = np.random.get_state(legacy=False)["state"]  # noqa: NPY002
-    twisters = [(python_words, python_position)]
-    if "pos" in numpy_state:  # a script may have installed another kind of generator
-        twisters.append((numpy_state["key"], numpy_state["pos"]))
-    used = [int(words[-1]) if position < _UNUSED_POSITION else 0 for words, position in twisters]
-    return [torch.initial_seed(), *used]
+def _rules_out_chance(column: str, before: _Fingerprint, now: _Fingerprint) -> bool:
+    """Return True if neither random numbers nor an arbitrary order explain a changed column."""
+    if column == LENGTH:
+        return False
+    old, new = before["sketch"]["columns"][column], now["sketch"]["columns"].get(column)
+    if old["kind"] == "names" or column in before["repeated"]:
+        return True
+    return old["kind"].endswith("files") and new is not None and old["length"] != new["length"]

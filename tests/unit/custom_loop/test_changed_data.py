@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from pathlib import Path
 
@@ -21,7 +22,8 @@ from torch.utils.data import (
 )
 
 import hpctrain
-from hpctrain.custom_loop.loader.data_sketch import describe_difference, sketch_data
+from hpctrain.custom_loop.loader.data_sketch import describe_differences, sketch_data
+from hpctrain.custom_loop.resume import input_files
 from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import LoopCheckpoints
 from hpctrain.errors import DataError, UsageError
@@ -51,18 +53,23 @@ class Held(Dataset):
         pytest.fail(f"the dataset was asked for {self.rows[index]}")
 
 
+class Indexed(Held):
+    def __getitem__(self, index):
+        return self.rows["x"][index]
+
+
 def images(root, names=FILES, classes=("cat", "dog")):
     return Held([(Path(root, name), int(name[:2]) % 2) for name in names], classes=list(classes))
 
 
-def table(order):
+def table(order, text="text"):
     pandas = pytest.importorskip("pandas")
-    return Held(pandas.DataFrame({"x": X[order, 0].numpy(), "text": np.array(FILES)[order]}))
+    return Held(pandas.DataFrame({"x": X[order, 0].numpy(), text: np.array(FILES)[order]}))
 
 
 def difference(before, now):
     loaders = [data if isinstance(data, DataLoader) else DataLoader(data) for data in (before, now)]
-    return describe_difference(*map(sketch_data, loaders))
+    return describe_differences(*map(sketch_data, loaders))
 
 
 OTHER = {
@@ -83,6 +90,8 @@ OTHER = {
     "records": lambda: [[{"ids": [i] * i} for i in rows] for rows in (Y.tolist(), range(24))],
     "named columns": lambda: (Held({"x": X}), Held({"x": X[SORTED]})),
     "table": lambda: (table(range(24)), table(SORTED.tolist())),
+    "a table's columns": lambda: (table(range(24)), table(range(24), text="title")),
+    "length beside classes": lambda: [Held(None, n, classes=["cat"]) for n in (24, 23)],
     "shifted labels": lambda: (TensorDataset(Y), TensorDataset(Y + 1)),
     "length alone": lambda: (Held(None), Held(None, 23)),
 }
@@ -92,6 +101,8 @@ SAME = {
     "another folder": lambda: [[(root, name) for name in FILES] for root in ("/a", "/job-7")],
     "copied files": lambda: (images("/home/data"), images("/scratch/job-7")),
     "missing values": lambda: [Held(X.log().numpy()) for _ in range(2)],
+    "the process's id in each row": lambda: [[(row, pid) for row in X] for pid in (71, 4711)],
+    "classes from a set": lambda: (images("/a"), images("/a", classes=("dog", "cat"))),
     "an unused attribute": lambda: (Held(X, times=X), Held(X, times=X[SORTED])),
     "rows outside the split": lambda: (Subset(X[:12], range(8)), Subset(X, range(8))),
     "a length in steps": lambda: (Held(np.arange(999), 50), Held(np.arange(999), 100)),
@@ -136,8 +147,6 @@ def job(out, build, *, ranks=1, stop=False, before_epoch=None, shares=False, see
                         run._context.resume_manager._run_manager.stop._stop_file_seen = True
         return steps
 
-    random.seed(0)
-    np.random.seed(0)  # noqa: NPY002
     try:
         return run_threads(ranks, script)[0]
     except RankError as error:
@@ -242,27 +251,104 @@ def test_a_correct_script_resumes(tmp_path, case):
     assert "dataset" not in categories(tmp_path)
 
 
+def shuffle_order(dataset, epoch):
+    np.random.default_rng(epoch).shuffle(dataset.rows["order"])
+
+
+@pytest.mark.slow
+def test_a_column_that_the_script_changes_does_not_hide_the_others(tmp_path):
+    def given(rows):
+        return {
+            "build": lambda _: Indexed(
+                {"x": rows, "order": np.random.default_rng().permutation(24)}
+            ),
+            "before_epoch": shuffle_order,
+        }
+
+    job(tmp_path, stop=True, **given(X))
+    with pytest.raises(DataError, match="'x'"):
+        job(tmp_path, **given(X[SORTED]))
+    assert job(tmp_path, **given(X))
+
+
+def draw(seed):
+    return np.random.default_rng(seed)
+
+
+BUILT_BY_JOB = {
+    "noise": lambda n: TensorDataset(X, torch.from_numpy(draw(n).random(24))),
+    "a random mask": lambda n: X[draw(n).random(24) < 0.8],
+    "a vocabulary from a set": lambda n: draw(n).permutation(24),
+    "two labels from a set": lambda n: TensorDataset(X, (Y + n // 2) % 2),
+    "a folder's listing": lambda n: FILES[::-1] if n < 2 else FILES[12:] + FILES[:12],
+}
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("restarts")
-def test_a_restart_is_refused_only_if_the_script_builds_the_same_data_in_every_job(tmp_path):
-    def drawn(comm):
-        return torch.randn(24)
+@pytest.mark.parametrize("case", BUILT_BY_JOB)
+def test_a_script_that_builds_other_data_in_each_job_is_restarted(tmp_path, case):
+    for number in range(3):
+        job(tmp_path, lambda _, n=number: BUILT_BY_JOB[case](n), ranks=2, stop=number < 2)
+    assert "dataset" in categories(tmp_path)
 
-    job(tmp_path / "unseeded", drawn, stop=True, seed=1)
-    assert job(tmp_path / "unseeded", drawn, seed=2)
-    assert "dataset" in categories(tmp_path / "unseeded")
 
-    job(tmp_path / "listed", lambda _: FILES[::-1], stop=True)
-    assert job(tmp_path / "listed", lambda _: FILES[12:] + FILES[:12])
+NO_CHANCE = {
+    "rows that two jobs had alike": [X, X, X[SORTED]],
+    "other classes": [Indexed({"x": X}, classes=[name]) for name in ("cat", "fox")],
+    "more files": [FILES[:-1], FILES],
+}
 
-    job(tmp_path / "seeded", lambda _: X, stop=True)
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("restarts")
+@pytest.mark.parametrize("case", NO_CHANCE)
+def test_a_restart_is_refused_if_chance_cannot_explain_the_change(tmp_path, case):
+    *earlier, changed = NO_CHANCE[case]
+    for data in earlier:
+        job(tmp_path, lambda _, data=data: data, stop=True)
     with pytest.raises(DataError):
-        job(tmp_path / "seeded", lambda _: X[SORTED])
+        job(tmp_path, lambda _: changed)
 
-    for seed in (1, 2):  # these two jobs show that the data does not depend on the seed
-        job(tmp_path / "read", lambda _: X, stop=True, seed=seed)
-    with pytest.raises(DataError):
-        job(tmp_path / "read", lambda _: X[SORTED], seed=3)
+
+def save_before_job(path, rows):
+    np.save(path, rows)
+    os.utime(path, (0, 0))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("restarts")
+def test_a_restart_is_refused_if_an_input_file_has_changed_with_the_data(tmp_path, monkeypatch):
+    def stage_and_train(number, rows, **options):
+        monkeypatch.setenv("STAGED", str(scratch := tmp_path / f"job-{number}"))
+        scratch.mkdir()
+        save_before_job(scratch / "rows.npy", rows)
+        job(tmp_path / "run", load_with_noise, **options)
+
+    def load_with_noise(comm):
+        np.save(f"{os.environ['STAGED']}/noise.npy", noise := draw(None).random((24, 3)))
+        return np.load(f"{os.environ['STAGED']}/rows.npy") + noise
+
+    stage_and_train(0, X, stop=True)
+    stage_and_train(1, X, stop=True)
+    with pytest.raises(DataError, match=r"rows\.npy has other contents"):
+        stage_and_train(2, X[SORTED])
+
+
+def test_input_files_are_found_by_any_name_but_outputs_are_left_out(tmp_path, monkeypatch):
+    monkeypatch.setenv("STAGED", str(tmp_path))
+    monkeypatch.setattr("sys.argv", ["train.py", f"--data={tmp_path}/argument.npy"])
+    for name in ("argument", "attribute", "constant", "output"):
+        save_before_job(tmp_path / f"{name}.npy", X)
+
+    def script():
+        files = input_files.InputFiles([Held(None, path=tmp_path / f"{'attribute'}.npy")])
+        np.load(f"{os.environ['STAGED']}/constant.npy")
+        np.save(f"{os.environ['STAGED']}/output.npy", Y)
+        return files.hashes()
+
+    found = {name for name in script() if name.endswith(".npy")}
+    assert found == {"argument.npy", "attribute.npy", "constant.npy"}
 
 
 @pytest.mark.slow
