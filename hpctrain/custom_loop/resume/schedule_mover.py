@@ -129,6 +129,9 @@ class ScheduleMover:
         # A number that changes the other way, such as the world size itself, is no length.
         if min(old, new) < MIN_RESOLUTION or (new > old) != (self._scale.stretch > 1):
             return None
+        # A fixed number of steps may be the real length, of which only the warm-up has changed.
+        if any(number == same >= max(old, step) for number, same in pairs):
+            return None
         follows = self._scale.follows_world_size(old, new, self._scale.steps_per_epoch(step))
         return (old, new) if follows else None
 

@@ -307,6 +307,15 @@ def test_a_lambda_lr_of_fixed_length_that_uses_the_world_size_is_not_rescaled(tm
     assert rates == plain_rates(lambda optimizer, _: build(optimizer, 1), len(rates))
 
 
+def test_a_lambda_lr_of_fixed_length_is_not_rescaled_with_its_warmup(tmp_path):
+    def build(optimizer, steps):
+        return lr.LambdaLR(optimizer, partial(warm_linear, warmup=steps // EPOCHS, total=200))
+
+    job(tmp_path, 2, build, 30)
+    _, *rates = job(tmp_path, 1, build)
+    assert rates == pytest.approx([0.1 * (169 - n) / 176 for n in range(len(rates))])
+
+
 def test_a_loop_over_steps_moves_together_with_its_lambda_lr(tmp_path):
     steps_job(tmp_path, 2, linear_lambda, 6)
     steps = steps_job(tmp_path, 1, linear_lambda)
