@@ -23,7 +23,7 @@ from hpctrain.custom_loop.loader.split_check import refuse_different_splits
 from hpctrain.custom_loop.resume.input_files import FileHashes, InputFiles
 from hpctrain.custom_loop.resume.kept_split import encode_split, restore_split
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
-from hpctrain.errors import DataError
+from hpctrain.errors import DataMismatchError
 from hpctrain.runs.resume_warnings import ResumeWarnings
 from hpctrain.transport.communicator import Communicator
 
@@ -132,7 +132,7 @@ class DataChangeCheck:
         This comes later than `track`, since the script may still put its data in place after that.
 
         Raises:
-            DataError: On all ranks, if the data has changed and the user has not accepted that.
+            DataMismatchError: On all ranks, if the user has not accepted the changed data.
         """
         if any(self._changes.values()):
             self._forget_data_that_script_changes()
@@ -163,7 +163,7 @@ class DataChangeCheck:
             "its lists of files"
         )
         if change.ends_job and not self._warnings.is_ignored("dataset"):
-            raise DataError(
+            raise DataMismatchError(
                 f"{text}. Restore the data, or begin a run in another folder. {advice}. To "
                 'continue on the new data, pass ignore_warnings=["dataset"]'
             )

@@ -110,7 +110,7 @@ def _find_files(datasets: Iterable[Any]) -> Iterator[Path]:
 def _find_texts(roots: list[Any]) -> Iterator[str]:
     """Yield the strings and paths to which some objects refer, the nearest first."""
     pending = deque(roots)
-    seen = {}
+    seen: dict[int, Any] = {}
     while pending and len(seen) < _MAX_OBJECTS:
         value = pending.popleft()
         if id(value) in seen:
