@@ -19,6 +19,7 @@ from hpctrain.custom_loop.core.env_vars import NO_PROCESS_GROUP_TEXT, RUN_DIR_VA
 from hpctrain.doctor.check_result import Finding, max_severity
 from hpctrain.errors import EXIT_BACKEND, EXIT_COMPLETE, EXIT_DATA, BackendError, UsageError
 from hpctrain.launch.local_launch import local_mpirun_command
+from hpctrain.runs.experiment.matching import CONTINUE_VAR
 from hpctrain.verify.scratch_folder import open_scratch_folder
 from hpctrain.verify.shared_names import (
     CANNOT_COMPARE,
@@ -89,7 +90,8 @@ def verify_script(
     environment = os.environ | {"TORCHDYNAMO_DISABLE": "1", "WANDB_MODE": "disabled"}
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
     environment.setdefault("OMP_NUM_THREADS", str(max(cores // ranks, 1)))
-    for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME"):  # only verify decides when a job stops
+    # Only verify decides when a job stops, and which run it continues.
+    for name in (WALLTIME_VAR, "SLURM_JOB_END_TIME", CONTINUE_VAR):
         environment.pop(name, None)
     with open_scratch_folder() as folder:
         environment[RUN_DIR_VAR] = str(folder / "run")
@@ -110,7 +112,9 @@ def verify_script(
 
         def record(where: str, *args: str, updates: int, per_epoch: int) -> str:
             arguments = [updates, per_epoch, limit_s, *script, *args]
-            return run_on_ranks("rank_entrypoint", folder / where, arguments, {})
+            # The arguments of --again must not make the launch another experiment.
+            variables = {CONTINUE_VAR: str(folder)} if args else {}
+            return run_on_ranks("rank_entrypoint", folder / where, arguments, variables)
 
         first_epoch_updates = max(steps - _SECOND_EPOCH_UPDATES, 1)
         output = record(FIRST_LAUNCH_DIR, updates=steps, per_epoch=first_epoch_updates)

@@ -76,6 +76,18 @@ with open("log.txt", "a", buffering=1) as log:
             print("waiting", flush=True)
             input()
 """
+# It calls `track`, and loads a file of its own if it gets an argument.
+TRACKS_AND_LOADS = """
+if sys.argv[1:]:
+    model.load_state_dict(torch.load("last.pt"))
+sync = hpctrain.attach(model, optimizer)
+loader = hpctrain.share(DataLoader(TensorDataset(torch.randn(16, 4)), 4))
+sync.track(loader=loader)
+for epoch in sync.epochs(3):
+    train_epoch(model, loader)
+    if sync.rank == 0:
+        torch.save(model.state_dict(), "last.pt")
+"""
 # It reports its process and a semaphore through a named pipe, and goes on writing files.
 NEVER_ENDS = """
 import multiprocessing, signal, time
@@ -109,6 +121,13 @@ def test_a_resumed_script_reads_what_it_wrote_before_the_stop(tmp_path):
     result = run_verify(script, tmp_path, "--ranks", "1")
     assert result["exit_code"] == 0, result["findings"][-1]
     assert describe_tree(tmp_path) == before
+
+
+def test_the_arguments_of_again_continue_a_tracked_run(tmp_path):
+    script = tmp_path / "train.py"
+    script.write_text(HEAD + TRACKS_AND_LOADS)
+    findings = run_verify(script, tmp_path, "--again=--resume")["findings"]
+    assert [item["level"] for item in findings if item["check"] == "resume"] == ["ok", "ok"]
 
 
 def test_a_job_in_the_same_folder_is_not_disturbed(tmp_path):

@@ -19,6 +19,7 @@ from hpctrain.verify.trial_files.redirection import CallRedirector
 from hpctrain.verify.trial_files.tracer import trace_this_process
 
 _SHARED_MEMORY_FILE = "shared-memory.json"
+_PROBE_TIMEOUT_S = 300.0
 _CACHE_WORDS = {"cache", "hub", "hf", "huggingface"}
 
 
@@ -33,14 +34,25 @@ def prepare_protection(scratch: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="hpctrain-verify-") as folder:
         file = Path(folder, "probe")
         command = [sys.executable, "-m", __name__, str(scratch), str(file)]
-        probe = subprocess.run(command, capture_output=True, text=True, check=False)
-        if probe.returncode or file.exists():
-            reason = probe.stderr.strip().rpartition("\n")[2] or "a write was not redirected"
+        if reason := _find_obstacle(command, file):
             raise BackendError(
                 f"verify cannot keep the script's writes away from your files here ({reason}). "
                 "It traces the script as a debugger does: run it outside any debugger, on a "
                 "machine where `strace true` works, such as a compute node or your own computer"
             )
+
+
+def _find_obstacle(command: list[str], file: Path) -> str:
+    """Run the check that writes `file`, and return why it has failed, or ""."""
+    try:
+        probe = subprocess.run(
+            command, capture_output=True, text=True, check=False, timeout=_PROBE_TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired:
+        return f"a test has not ended within {_PROBE_TIMEOUT_S:g} s"
+    if probe.returncode or file.exists():
+        return probe.stderr.strip().rpartition("\n")[2] or "a write was not redirected"
+    return ""
 
 
 def protect_files(scratch: Path, layer_name: str) -> None:
