@@ -111,9 +111,29 @@ class ShardedAccumulation(Script):
             self.optimizer.zero_grad()
 
 
+class ForgottenShards(Script):
+    """A sharded critic that `track` is not given, and that stays gathered after each step."""
+
+    def __init__(self):
+        mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+        super().__init__(fully_shard(mlp(), mesh=mesh))
+        self.critic = fully_shard(mlp().append(nn.Linear(4, 1, bias=False)), mesh=mesh)
+        nn.init.ones_(self.critic[3].weight)
+        self.critic_optimizer = torch.optim.Adam(self.critic.parameters(), lr=0.05)
+
+    def batch(self, inputs, step):
+        self.optimizer.zero_grad()
+        self.critic_optimizer.zero_grad()
+        self.critic(self.model(inputs)).square().mean().backward()
+        self.optimizer.step()
+        self.critic_optimizer.step()
+        with torch.no_grad():
+            self.critic(inputs)
+
+
 CASES = [
     experts, zero, fsdp1, compiled_ddp, compiled_average, powersgd, forgotten_hook, stateless_hook,
-    post_local_sgd, Rewraps, Drifts, ShardedAccumulation,
+    post_local_sgd, Rewraps, Drifts, ShardedAccumulation, ForgottenShards,
 ]  # fmt: skip
 
 if __name__ == "__main__":

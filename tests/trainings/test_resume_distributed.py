@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
 def test_distributed_scripts_resume_exactly_or_explain_why_not(run_ranks, tmp_path):
     done = run_ranks(2, "-m", "tests.trainings.distributed_cases", tmp_path, cwd=ROOT)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.count(": exact") == 12
+    assert done.stdout.count(": exact") == 13
     assert "ShardedAccumulation: exact, stopped after 10" in done.stdout
 
     warnings = {case.name: read_resume_warnings(case / "stopped") for case in tmp_path.iterdir()}

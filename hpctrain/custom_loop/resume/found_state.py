@@ -2,7 +2,7 @@
 
 A resumed job recognizes each object by its class and by the variables that lead to it. All of them
 share one component of the checkpoint, so the ranks may have different objects, such as an average
-on rank 0 alone. Another world size gets those of rank 0.
+on rank 0 alone, or their own shards. Another world size gets the unsharded objects of rank 0.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, TypedDict
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -20,6 +20,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.core.guard import never_raises
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.resume import state_adapters
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
@@ -30,11 +31,14 @@ from hpctrain.custom_loop.resume.untracked_objects import (
     count_steps,
 )
 from hpctrain.errors import UsageError
+from hpctrain.params.dtensor import is_dtensor
 from hpctrain.params.state_serialization import deserialize
 from hpctrain.state import CONTENT, Placed, State, strip_wrapper_prefixes
 
 FOUND = "found.objects"
 """The name of the component, which is optional in a checkpoint."""
+_of_closed_runs: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""The objects of the script's earlier trainings, such as the previous fold, by their id."""
 
 
 class _Entry(TypedDict):
@@ -50,6 +54,8 @@ class _Entry(TypedDict):
     """A scheduler's step count."""
     is_computed: bool
     """True for a scheduler to whose `step` the script passes the epoch."""
+    sharded_over: int | None
+    """The world size, if each rank has saved only its shard."""
 
 
 @dataclass(eq=False)
@@ -114,12 +120,9 @@ class FoundState:
         for number, found in objects.items():
             try:
                 part = self._build_adapter(found, objects).state()
-                entry = self._describe(found)
+                entry = self._describe(found, part)
             except Exception as error:  # the script has not asked for this `state_dict()`
                 self.unsaved.append((found, str(error)))
-                continue
-            if any(placed.pieces for placed in part.tensors.values()):
-                self.unsaved.append((found, "it is sharded"))
                 continue
             parts[str(number)] = part
             entries[number] = entry
@@ -132,12 +135,14 @@ class FoundState:
         state.counters[CONTENT] = json.dumps(entries)
         return state
 
-    def _describe(self, found: Found) -> _Entry:
+    def _describe(self, found: Found, part: State) -> _Entry:
         is_scheduler = found.category == "scheduler"
         is_lasting = found.category != "module"  # its optimizer stands for it
         if found.category in ("optimizer", "scheduler"):
             optimizer = found.obj.optimizer if is_scheduler else found.obj
             is_lasting = self.untracked.optimizers.get(optimizer, True)
+        is_zero = hasattr(found.obj, "consolidate_state_dict")
+        is_sharded = is_zero or any(placed.pieces for placed in part.tensors.values())
         return _Entry(
             category=found.category,
             kind=found.kind,
@@ -146,6 +151,7 @@ class FoundState:
             is_lasting=is_lasting,
             steps=float(count_steps(found.obj)) if is_scheduler else 0,
             is_computed=is_scheduler and found.obj in self.computed,
+            sharded_over=self._state.world_size if is_sharded else None,
         )
 
     @never_raises
@@ -169,11 +175,11 @@ class FoundState:
                 with its own resume code may yet step them to their position.
         """
         self._stored = stored
-        self._restore(with_schedulers=at_batch, is_final=at_batch)
+        self._restore(is_inside_track=not at_batch, is_final=at_batch)
 
     def restore_before_loop(self) -> None:
         """Restore the objects that were created after `track`, for an epoch's first lines."""
-        self._restore(with_schedulers=True, is_final=False)
+        self._restore(is_inside_track=False, is_final=False)
 
     def end_resume(self) -> None:
         """Free the checkpoint's tensors."""
@@ -181,21 +187,27 @@ class FoundState:
         self._movers.clear()
         self.unrestored = []
 
-    def _restore(self, *, with_schedulers: bool, is_final: bool) -> None:
+    def _restore(self, *, is_inside_track: bool, is_final: bool) -> None:
         entries: dict[str, _Entry] = json.loads(str(self._stored.counters.get(CONTENT, "{}")))
         if not entries:
             return
-        objects = _match(entries, self._find_candidates() or [], by_class=is_final)
+        candidates = self._find_candidates() or []
+        if is_inside_track:
+            # Inside `track`, a variable that the next lines assign still has its earlier object.
+            candidates = [found for found in candidates if id(found.obj) not in _of_closed_runs]
+        objects = _match(entries, candidates, by_class=is_final)
         self.unrestored = []
         self.awaited = []
         for key, entry in entries.items():
             found = objects.get(int(key))
             reason = "the script had not created it by its first batch"
             try:
-                if found is not None:
+                if entry["sharded_over"] not in (None, self._state.world_size):
+                    reason = "it is sharded, and the world size has changed"
+                elif found is not None:
                     if found.category != "scheduler":
                         self._load(found, self._stored.below(key), objects)
-                    elif with_schedulers:
+                    elif not is_inside_track:
                         self._load_scheduler(found, self._stored.below(key), entry, move=is_final)
                     continue
             except Exception as error:  # the script may have been edited
@@ -265,7 +277,6 @@ class FoundState:
         """Return the helper that saves an object. `objects` has all of them, by their number."""
         value = found.obj
         state = self._state
-        sharded = state.sharded_parameters
         if found.category in ("average", "module"):
             return state_adapters.ModuleCheckpointer(found.kind, value)
         if found.category == "optimizer":
@@ -274,16 +285,20 @@ class FoundState:
                 if other.category == "module":
                     for name, parameter in other.obj.named_parameters():
                         named[f"found.{number}/{strip_wrapper_prefixes(name)}"] = parameter
+            sharded = list(filter(is_dtensor, optimizer_params(value)))
+            if not set(map(id, named.values())).issuperset(map(id, sharded)):
+                raise UsageError("no variable leads to the sharded model that it trains")
             return OptimizerCheckpointer(found.kind, value, sharded, state.gpu, lambda: named)
         if isinstance(value, dict):
             value = state_adapters.DictAsStateful(value)
         elif not hasattr(value, "load_state_dict"):
             value = state_adapters.AttributesAsStateful(value)
-        return state_adapters.StateDictCheckpointer(found.kind, value, sharded, state.gpu)
+        return state_adapters.StateDictCheckpointer(found.kind, value, gpu=state.gpu)
 
     def close(self) -> None:
         """Release the script's objects."""
         self.end_resume()
+        _of_closed_runs.update({id(found.obj): found.obj for found in self.untracked.held})
         self.untracked.held = []
         self.awaited = []
         self.unsaved = []

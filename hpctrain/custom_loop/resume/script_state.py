@@ -73,6 +73,7 @@ class ScriptCheckpointState:
         _check_ranks_save_same_objects(comm, sorted(objects))
         self.models = models
         self._comm = comm
+        self.world_size = comm.size
         self._warnings = warnings
         self._restored_fingerprint: object = None
         """The fingerprint of the modules and optimizers as `track` has restored them."""
@@ -92,7 +93,6 @@ class ScriptCheckpointState:
             reshard_fsdp2_parameters(module)
         parameters = self.named_parameters().values()
         sharded: list[Any] = [p for p in parameters if is_dtensor(p)]
-        self.sharded_parameters = sharded
         self._shard_replica = _sharded_replica_index(comm, sharded[0]) if sharded else None
         rng.gpu = self.gpu = next((p.device for p in parameters if p.is_cuda), None)
         self.loader_wrappers: dict[str, Any] = {}

@@ -27,7 +27,7 @@ from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.resume.variable_search import find_in_variables
-from hpctrain.params.dtensor import local_shard
+from hpctrain.params.dtensor import is_dtensor, local_shard, reshard_fsdp2_parameters
 from hpctrain.params.state_serialization import serialize
 
 _CATEGORIES: dict[type, str] = {
@@ -52,7 +52,7 @@ class TrackedState(Protocol):
     objects: dict[str, Any]
     loaders: dict[str, PositionTrackingLoader]
     adapters: dict[str, StateDictCheckpointer]
-    sharded_parameters: list[Any]
+    world_size: int
     gpu: torch.device | None
     rescaler: ScheduleRescaler
 
@@ -117,7 +117,10 @@ class UntrackedObjects:
             self._has_new |= bool(untracked)
         if self._has_new or (always and (self.instances or self.optimizers)):
             self._has_new = False
-            self._hold(self._select(self.search()))
+            candidates = self.search()
+            if always:  # on all ranks, which must agree on whether parameters are gathered
+                _reshard_modules(candidates)
+            self._hold(self._select(candidates))
 
     def _hold(self, current: list[Found]) -> None:
         paths = {path for found in current for path in found.paths}
@@ -252,6 +255,15 @@ def count_steps(scheduler: Any) -> int:
     """Return a scheduler's step count, which a `ChainedScheduler` leaves to its members."""
     members = torch_compat.nested_schedulers(scheduler)
     return max(getattr(member, "last_epoch", 0) for member in members)
+
+
+def _reshard_modules(candidates: list[Found]) -> None:
+    """Make FSDP2 modules show their optimizer's parameters, which an evaluation has replaced."""
+    optimizers = [found.obj for found in candidates if found.category == "optimizer"]
+    if any(is_dtensor(p) for optimizer in optimizers for p in optimizer_params(optimizer)):
+        for found in candidates:
+            if found.category == "module":
+                reshard_fsdp2_parameters(found.obj)
 
 
 def _categorize(value: Any) -> str:

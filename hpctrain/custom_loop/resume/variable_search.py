@@ -49,7 +49,10 @@ def find_in_variables(kinds: tuple[type, ...]) -> list[tuple[Any, set[str]]]:
         if is_exhausted or id(value) in visited or issubclass(kind, _LEAF_TYPES):
             continue
         visited.add(id(value))
-        queue.extend((f"{path}.{key}", member, depth + 1) for key, member in _list_members(value))
+        for key, member in _list_members(value):
+            # Numbers and strings make up most of the data, and must not use up the limit.
+            if not issubclass(type(member), _LEAF_TYPES):
+                queue.append((f"{path}.{key}", member, depth + 1))
     return list(found.values())
 
 

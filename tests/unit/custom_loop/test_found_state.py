@@ -185,6 +185,15 @@ def averages_created_on_demand(job):
     return values(lazy_ema), values(lazy_swa)
 
 
+def beside_much_data(job):
+    tables = [[[0.0] * 100 for _ in range(100)] for _ in range(7)]
+    parts = {"a": {"b": {"c": {"d": lr_scheduler.StepLR(job.optimizer, 3)}}}}
+    with job.track() as track:
+        for _ in track.epochs(4):
+            job.train(lambda: parts["a"]["b"]["c"]["d"].step())
+    return len(tables)
+
+
 def scaler(job):
     scaler = torch.amp.GradScaler("cpu", growth_interval=3)
     with job.track() as track:
@@ -255,7 +264,7 @@ def computed_from_the_epoch(job, epochs=4):
         *(per_epoch, created_after_track, chained_and_plateau, two_of_one_class, in_a_closure),
         *(rebuilt_in_each_epoch, one_for_each_stage, attribute_of_the_model, late_average, scaler),
         *(late_critic, optimizer_with_shared_groups),
-        averages_created_on_demand,
+        *(averages_created_on_demand, beside_much_data),
         *(reads_a_tracked_counter, steps_to_its_position, computed_from_the_epoch),
     ],
 )
@@ -281,6 +290,27 @@ def test_an_average_that_each_epoch_resets_does_not_get_the_previous_one(tmp_pat
 
     assert launch(script, tmp_path, stop_after=1) == [None]
     assert launch(script, tmp_path)[0][2] == 4
+
+
+def test_a_resume_leaves_the_objects_of_an_earlier_training_alone(tmp_path):
+    def script(job):
+        critics = []
+        for fold, stop_at in enumerate([None, job.stop_at]):
+            part = Job(job.comm, job.out / str(fold), stop_at)
+            with part.track() as track:
+                critic = mlp()
+                optimizer = torch.optim.Adam(critic.parameters(), lr=0.1 / (fold + 1))
+                for _ in track.epochs(2):
+                    for inputs in part.batches():
+                        optimizer.zero_grad()
+                        (part.loss(inputs) + critic(inputs).exp().mean()).backward()
+                        part.optimizer.step()
+                        optimizer.step()
+            critics.append(critic)
+        return list(map(values, critics))
+
+    assert launch(script, tmp_path / "parts", 3) == [None]
+    assert launch(script, tmp_path / "parts") == launch(script, tmp_path / "whole")
 
 
 def test_a_complete_run_gets_its_average_back(tmp_path):
