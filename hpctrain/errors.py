@@ -108,6 +108,10 @@ class DataError(HpctrainError):
     exit_code = EXIT_DATA
 
 
+class DataMismatchError(DataError):
+    """The data have changed since the checkpoint, or arrays do not pair. No job retries this."""
+
+
 class DataWorkerLostError(DataError):
     """A data-loading worker process was killed. The run can resume from its last checkpoint."""
 

@@ -21,7 +21,7 @@ from torch.utils.data import Subset, TensorDataset
 
 from hpctrain.data.loading.dict_dataset import DictToPairDataset
 from hpctrain.data.loading.validation_split import Rows
-from hpctrain.data.value_summary import MAX_VALUES, Summary, pick_rows, summarize_values
+from hpctrain.data.value_summary import MAX_VALUES, Summary, hash_texts, pick_rows, summarize_values
 
 _MAX_LISTED_VALUES = 1 << 20
 """The longest Python list that is converted to an array."""
@@ -33,8 +33,12 @@ _PLAIN_DTYPES = (
 )  # fmt: skip
 
 
-def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
-    """Return summaries of what the dataset holds for the items `rows`, or {} if it is opaque."""
+def summarize_custom_dataset(dataset: Any, rows: Rows, *, is_unseeded: bool) -> dict[str, Summary]:
+    """Return summaries of what the dataset holds for the items `rows`, or {} if it is opaque.
+
+    A dataset that `is_unseeded` may hold other values at each launch. Its summaries therefore show
+    only that the same values have another order or split.
+    """
     selections: list[Sequence[int]] = []
     while isinstance(dataset, Subset | DictToPairDataset):
         if isinstance(dataset, Subset):
@@ -49,7 +53,7 @@ def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
             picked = np.array([int(indices[row]) for row in picked.tolist()])
         return picked
 
-    if type(dataset).__module__ == "datasets.arrow_dataset":
+    if type(dataset).__module__ == "datasets.arrow_dataset" and not is_unseeded:
         columns = _read_numeric_columns(dataset, pick(_VALUES_PER_ARROW_ROW))
         return {f"field {name}": summarize_values(columns[name], len(rows)) for name in columns}
     attributes = getattr(dataset, "__dict__", {})
@@ -57,12 +61,17 @@ def summarize_custom_dataset(dataset: Any, rows: Rows) -> dict[str, Summary]:
         stored = {f"tensors[{n}]": tensor for n, tensor in enumerate(attributes.get("tensors", ()))}
     else:
         stored = {"targets": attributes.get("targets")}
-    summaries = _summarize_orders(attributes, len(dataset))
-    for name, value in stored.items():
-        array = _as_array(value, len(dataset))
-        if array is not None:
-            values = _to_numpy(array[pick(math.prod(array.shape[1:]))])
-            summaries[name] = summarize_values(values, len(rows))
+    found = {name: _as_array(value, len(dataset)) for name, value in (attributes | stored).items()}
+    arrays = {name: array for name, array in found.items() if array is not None}
+    small = {name: _to_numpy(a) for name, a in arrays.items() if math.prod(a.shape) <= MAX_VALUES}
+    summaries = _summarize_orders({name: small[name] for name in small if name in attributes})
+    if is_unseeded and len(small) < len(arrays):
+        return summaries
+    content = hash_texts(map(_hash_sorted_values, small.values())) if is_unseeded else ""
+    for name in stored:
+        if name in arrays:
+            values = _to_numpy(arrays[name][pick(math.prod(arrays[name].shape[1:]))])
+            summaries[name] = replace(summarize_values(values, len(rows)), only_if=content)
     return summaries
 
 
@@ -81,25 +90,26 @@ def _read_numeric_columns(dataset: Any, rows: np.ndarray) -> dict[str, np.ndarra
     return found
 
 
-def _summarize_orders(attributes: dict[str, Any], n_items: int) -> dict[str, Summary]:
+def _summarize_orders(attributes: dict[str, np.ndarray]) -> dict[str, Summary]:
     """Summarize the small attributes that have a row for each item, to notice another order.
 
     Other values in them prove nothing, since an attribute may be a cache or hold random numbers.
     """
     summaries = {}
-    for name, value in attributes.items():
-        array = _as_array(value, n_items)
-        if array is None or math.prod(array.shape) > MAX_VALUES:
-            continue
-        values = _to_numpy(array)
+    for name, values in attributes.items():
+        n_items = len(values)
         ordered = np.sort(values, axis=None)
         if np.array_equal(ordered, np.arange(n_items)) and not np.array_equal(ordered, values):
             return {}  # The items may follow this index, and not the order of the attributes.
-        if len(np.unique(ordered)) < n_items / 2:
+        if 1 + np.count_nonzero(ordered[1:] != ordered[:-1]) < n_items / 2:
             continue  # Random flags, for example, can be the same ones in another order by chance.
-        content = hashlib.sha256(ordered.tobytes()).hexdigest()[:16]
+        content = _hash_sorted_values(values)
         summaries[f"order of {name}"] = replace(summarize_values(values, n_items), only_if=content)
     return summaries
+
+
+def _hash_sorted_values(values: np.ndarray) -> str:
+    return hashlib.sha256(np.sort(values, axis=None).tobytes()).hexdigest()[:16]
 
 
 def _as_array(value: Any, n_items: int) -> np.ndarray | Tensor | None:

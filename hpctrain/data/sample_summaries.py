@@ -6,6 +6,7 @@ Nothing here depends on the seed, the augmentation or the number of ranks.
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -22,11 +23,22 @@ from hpctrain.data.sources.image_folder import ImageFileDataset, read_thumbnail
 from hpctrain.data.sources.libsvm import SparseMatrixDataset
 from hpctrain.data.sources.text_corpus import TokenWindowDataset
 from hpctrain.data.spec import DataSets, Samples
-from hpctrain.data.value_summary import Summary, hash_texts, pick_rows, summarize_values
+from hpctrain.data.value_summary import (
+    MAX_SCATTERED_ROWS,
+    Summary,
+    hash_texts,
+    pick_rows,
+    spread_rows,
+    summarize_values,
+)
 from hpctrain.errors import DataError
 
 _TOKENS_PER_BLOCK = 1024
+_MAX_FILES = 256
+"""The most files of one array that are all read, however small they are."""
 _N_THUMBNAILS = 128
+_THUMBNAIL_BYTES = 8 << 20
+"""No further image is decoded after files of this size, so that large images delay no start."""
 _THUMBNAIL_TOLERANCE = 6
 """The levels, of 255, by which another encoding or decoder may change a thumbnail's pixel."""
 
@@ -41,7 +53,7 @@ def summarize_data(source: Source, data: DataSets) -> dict[str, Summary]:
     for split, samples, limit in splits:
         # An unreadable file is skipped here, and reported when a batch is read from it.
         with suppress(OSError, DataError):
-            for part, summary in _summarize_samples(source, samples).items():
+            for part, summary in _summarize_samples(source, samples, data.is_unseeded).items():
                 # Another limit selects other samples from the same data.
                 only_if = f"{summary.only_if} {limit or ''}".strip()
                 summaries[f"{split} {part}"] = replace(summary, only_if=only_if)
@@ -62,7 +74,7 @@ def _normalize_class_name(name: str) -> str:
         return normalize("NFC", name).casefold()
 
 
-def _summarize_samples(source: Source, samples: Samples) -> dict[str, Summary]:
+def _summarize_samples(source: Source, samples: Samples, is_unseeded: bool) -> dict[str, Summary]:
     if isinstance(samples, InMemoryArrayDataset):
         return {"inputs": _summarize(samples.inputs), "targets": _summarize(samples.targets)}
     if isinstance(samples, SparseMatrixDataset):
@@ -79,7 +91,7 @@ def _summarize_samples(source: Source, samples: Samples) -> dict[str, Summary]:
     dataset: object = samples.dataset
     if isinstance(dataset, OnDiskArrayDataset):
         return _summarize_arrays(samples, dataset)
-    return summarize_custom_dataset(dataset, samples.rows)
+    return summarize_custom_dataset(dataset, samples.rows, is_unseeded=is_unseeded)
 
 
 def _summarize(array: np.ndarray) -> Summary:
@@ -104,7 +116,15 @@ def _summarize_images(samples: ImageFileDataset, *, exif_orientation: bool) -> S
     """Summarize evenly spaced images by their thumbnails, which survive another encoding."""
     count = min(len(samples), _N_THUMBNAILS)
     rows = samples.rows[np.arange(count) * len(samples) // count]
-    thumbnails = [read_thumbnail(samples.files[row], exif_orientation) for row in rows]
+    thumbnails = np.full((count, 2, 2, 3), np.nan)
+    n_bytes = 0
+    # Multiples of an irrational number give an order whose every beginning is spread out.
+    for index in np.argsort(np.arange(count) * math.sqrt(2) % 1):
+        file = samples.files[rows[index]]
+        thumbnails[index] = read_thumbnail(file, exif_orientation)
+        n_bytes += os.path.getsize(file) if os.path.exists(file) else 0
+        if n_bytes > _THUMBNAIL_BYTES:
+            break
     levels = [None if math.isnan(level) else round(level) for level in np.ravel(thumbnails)]
     return Summary(str(len(samples)), [*levels], _THUMBNAIL_TOLERANCE)
 
@@ -117,9 +137,15 @@ def _summarize_arrays(
     summaries = {}
     with samples.reader.lock:
         for side, channels, lead in sides:
-            pairs = samples.rows[pick_rows(len(samples), sum(channels.sizes))]
-            rows = np.sort(dataset.find_input_rows(pairs)) + lead
+            picked = pick_rows(len(samples), sum(channels.sizes))
+            only_if = ""
+            n_files = max(len(array.variable.files) for array in channels.arrays)
+            if n_files > _MAX_FILES and len(picked) > MAX_SCATTERED_ROWS:
+                picked = spread_rows(len(samples), MAX_SCATTERED_ROWS)
+                only_if = "many files"
+            rows = np.sort(dataset.find_input_rows(samples.rows[picked])) + lead
             for index, array in enumerate(channels.arrays):
                 name = f"{side}[{index}]" if index else side
-                summaries[name] = summarize_values(array.read(rows), len(samples))
+                summary = summarize_values(array.read(rows), len(samples))
+                summaries[name] = replace(summary, only_if=only_if)
     return summaries

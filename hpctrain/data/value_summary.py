@@ -11,7 +11,8 @@ import numpy as np
 
 MAX_VALUES = 1 << 22
 """The most values that one summary covers. Of a larger array, it covers evenly spaced rows."""
-_MAX_SCATTERED_ROWS = 256
+MAX_SCATTERED_ROWS = 32
+"""The most rows that are read of a large array on disk, where each may cost a file or a chunk."""
 _N_SUMS = 16
 _ROUNDING_OF_SPREAD = 1e-3
 """The share of their standard deviation by which values may change when they are written anew."""
@@ -19,7 +20,6 @@ _ROUNDING_OF_SIZE = 1e-6
 """The same for values that are far larger than their spread, and were cast to float32."""
 _ROUNDING_OF_SUMS = 1e-9
 _LARGEST_VALUE = 1e30
-_GAP = -0.5
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Summary:
         """Return True if the summarized data certainly differ."""
         if self.only_if != other.only_if:
             return False
-        if self.exact != other.exact:
+        if self.exact != other.exact or len(self.numbers) != len(other.numbers):
             return True
         distances = np.abs(np.array(self.numbers, float) - np.array(other.numbers, float))
         return bool((distances > max(self.tolerance, other.tolerance)).any())
@@ -53,8 +53,14 @@ def pick_rows(n_rows: int, values_per_row: int, *, is_in_memory: bool = False) -
     if count >= n_rows:
         return np.arange(n_rows)
     if not is_in_memory:
-        count = min(count, _MAX_SCATTERED_ROWS)
-    return np.arange(count) * (n_rows - 1) // (count - 1)
+        count = min(count, MAX_SCATTERED_ROWS)
+    return spread_rows(n_rows, count)
+
+
+def spread_rows(n_rows: int, count: int) -> np.ndarray:
+    """Return at most `count` evenly spaced rows, from the first to the last."""
+    count = min(count, n_rows)
+    return np.arange(count) * (n_rows - 1) // max(1, count - 1)
 
 
 def summarize_values(values: np.ndarray, n_rows: int) -> Summary:
@@ -66,15 +72,18 @@ def summarize_values(values: np.ndarray, n_rows: int) -> Summary:
     values_N = values.ravel()[:: 1 + (values.size - 1) // MAX_VALUES or 1]
     if values_N.dtype.kind == "c":
         values_N = np.concatenate([values_N.real, values_N.imag])
-    values_N = np.nan_to_num(values_N.astype(np.float64), copy=False, nan=_GAP)
-    values_N = values_N.clip(-_LARGEST_VALUE, _LARGEST_VALUE)
-    if not len(values_N):
+    values_N = values_N.astype(np.float64)
+    is_known_N = np.abs(values_N) < _LARGEST_VALUE
+    known = values_N[is_known_N]
+    if not len(known):
         return Summary(size)
+    # A fixed number for the gaps could be so large that it hides all other values.
+    values_N[~is_known_N] = known.mean() - known.std()
     # NumPy promises a fixed stream only for the raw output of a bit generator.
     weights_N = np.random.PCG64(0).random_raw(len(values_N)) / 2.0**63 - 1
     sums = [float(part.sum()) for part in np.array_split(values_N * weights_N, _N_SUMS)]
     n_terms = math.ceil(len(values_N) / _N_SUMS)
-    return Summary(size, [*sums], _estimate_rounding(values_N) * math.sqrt(n_terms))
+    return Summary(size, [*sums], _estimate_rounding(known) * math.sqrt(n_terms))
 
 
 def _estimate_rounding(values_N: np.ndarray) -> float:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import numpy as np
@@ -9,26 +10,26 @@ import numpy as np
 from hpctrain.config.diff import diff_configs
 from hpctrain.config.resume_check import load_checkpoint_config
 from hpctrain.data import config
-from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.file_hashes import find_rewritten_files, has_other_bytes
 from hpctrain.data.fingerprint import Fingerprint, fingerprint_data
 from hpctrain.data.sample_summaries import summarize_names
 from hpctrain.data.shared_memory import run_on_local_rank_zero
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, DataMismatchError
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.data_description import read_data_description
+from hpctrain.runs.environment_info import read_dataset_description
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
 
-_ROUNDING_OF_MEANS = 1e-5
-"""By how many standard deviations a column's mean may change when a table is written anew."""
+_ROUNDING_OF_MEANS = 0.005
+"""By how many standard errors a column's mean may change when a table is written anew."""
 
 
 def check_resumed_data(trainer: Trainer, folder: Path) -> list[str]:
     """Compare the data with those of the restored checkpoint, and return warnings. Collective.
 
     Raises:
-        DataError: The data certainly differ, and `data.changed_after_step` does not permit that.
+        DataMismatchError: The data certainly differ, and `data.changed_after_step` is no consent.
     """
     warnings: list[str] = run_on_local_rank_zero(
         trainer.ctx.comm, lambda: {"warnings": _compare_data(trainer, folder)}
@@ -42,7 +43,7 @@ def check_evaluated_data(ctx: TrainingContext, checkpoint: Path, step: int) -> N
     Other validation data are fine, and so are other settings of [data], which ask for other data.
 
     Raises:
-        DataError: Both the training and the validation samples have changed.
+        DataMismatchError: Both the training and the validation samples have changed.
     """
     counters = load_checkpoint_scalars(checkpoint)["evaluation"].counters
     before = Fingerprint.parse(str(counters.get("data", "")))
@@ -54,7 +55,7 @@ def check_evaluated_data(ctx: TrainingContext, checkpoint: Path, step: int) -> N
     now = Fingerprint.parse(fingerprint_data(ctx.config.data, ctx.data, ctx.comm))
     parts = now.find_changed_parts(before)
     if {"training", "validation"} <= {part.split()[0] for part in parts}:
-        raise DataError(
+        raise DataMismatchError(
             f"{checkpoint}: the data have changed in their {', '.join(parts)}, so validation may "
             "have samples that were trained on. Restore the earlier data, or add "
             f"--set data.changed_after_step={step} to evaluate on these"
@@ -89,7 +90,7 @@ def _compare_data(trainer: Trainer, folder: Path) -> list[str]:
     )
     if _accepts_changes(ctx, step):
         return [f"{change}. The run continues, as data.changed_after_step permits"]
-    raise DataError(
+    raise DataMismatchError(
         f"{folder}: {change}. Restore the earlier data, or start a new run. To continue on these "
         "data, even if validation then has samples that were trained on, add "
         f"--set data.changed_after_step={step}"
@@ -113,6 +114,7 @@ def _find_changes_without_summaries(
         for key in rewritten
         if _name_fixed_encoding(saved.data, key) == _name_fixed_encoding(ctx.config.data, key) != ""
         if key in before.files and has_other_bytes(before.files[key], now.files[key])
+        if not _may_have_another_layout(ctx.config.data, key, rewritten[key], folder)
     ]
 
 
@@ -128,14 +130,24 @@ def _read_names(folder: Path) -> Fingerprint:
 
 def _has_other_means(ctx: TrainingContext, saved: config.Source) -> bool:
     """Return True if a table's training rows lack the means by which the run standardized them."""
-    current = ctx.resolved_config.data
+    current = ctx.config.data
     if not (isinstance(saved, config.NamedColumns) and isinstance(current, config.NamedColumns)):
         return False
-    if not saved.mean or len(saved.mean) != len(current.mean):
+    # Means that the configuration gives need not be those of the training rows.
+    if current.mean or not saved.mean or len(saved.mean) != len(ctx.data.found.get("mean", ())):
         return False
-    assert isinstance(ctx.data.train, InMemoryArrayDataset)
-    mean_D = current.mean + ctx.data.train.inputs.mean(axis=0, dtype=np.float64) * current.std
-    return bool((np.abs(mean_D - saved.mean) > _ROUNDING_OF_MEANS * np.array(saved.std)).any())
+    distances_D = np.abs(np.subtract(ctx.data.found["mean"], saved.mean))
+    errors_D = np.array(saved.std) / math.sqrt(len(ctx.data.train))
+    return bool((distances_D > _ROUNDING_OF_MEANS * errors_D).any())
+
+
+def _may_have_another_layout(source: config.Source, key: str, file: Path, folder: Path) -> bool:
+    """Return True if a .npy file may hold its earlier values in another dtype or memory order."""
+    if not isinstance(source, config.ArrayFiles):
+        return False
+    before = (read_dataset_description(folder / "env.json") or {}).get(key, {})
+    has_other_size = before.get("bytes") != file.stat().st_size
+    return has_other_size or not np.load(file, mmap_mode="r").flags.c_contiguous
 
 
 def _name_fixed_encoding(source: config.Source, key: str) -> str:

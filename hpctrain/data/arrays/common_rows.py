@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,13 +11,15 @@ from hpctrain.data.arrays.axes import TIME
 from hpctrain.data.arrays.common_grid import VariableFiles
 from hpctrain.data.arrays.headers import Header
 from hpctrain.data.arrays.row_axis import make_lead_error
-from hpctrain.data.arrays.time_axis import Times
+from hpctrain.data.arrays.time_axis import Times, TimeStep
 from hpctrain.data.arrays.timeline import Timeline, join_times, keep_stored_order, sort_by_time
 from hpctrain.data.arrays.variable import Variable
+from hpctrain.errors import BackendError
 
 NEAREST_STEPS = 0.49
 """Times or points that are less than so many steps apart are each other's nearest."""
 _ROUNDING_STEPS = 0.01
+_DAY_S = 86400
 
 
 @dataclass
@@ -139,28 +142,79 @@ def follow_main_input(split: list[Series]) -> None:
             series.timeline = Timeline(ordered, order)
 
 
-def describe_other_times(series: Series, main: Series, steps: float = _ROUNDING_STEPS) -> str:
-    """Describe the first row whose time is more than so many steps from the main input's."""
-    if not series.timeline or not main.timeline or series.timeline is main.timeline:
+def describe_other_times(series: Series, main: Series) -> str:
+    """Describe the first row whose time is not the main input's, or return ""."""
+    pair = _get_times_to_compare(series, main)
+    if not pair:
         return ""
-    if not all(series.list_times()) or not all(main.list_times()):
-        return ""
-    own = series.timeline.times
-    wanted = main.timeline.times
+    own, wanted = pair
     is_known = np.isfinite(own.convert_like(wanted) - wanted.values)
-    differs = is_known & ~_are_equal(wanted, own, steps)
+    return _describe_first_row(series, main, is_known & ~_are_equal(wanted, own))
+
+
+def describe_unpaired_times(series: Series, main: Series, trained: TimeStep | None) -> str:
+    """Describe the first row whose time belongs to another step than the main input's, or "".
+
+    The time step of training stands in if the main input has only one time.
+    """
+    pair = _get_times_to_compare(series, main)
+    if not pair:
+        return ""
+    own, wanted = pair
+    step = _find_shortest_step(wanted) or (trained.length_in(wanted.units) if trained else 0)
+    distances = np.abs(own.convert_like(wanted) - wanted.values)
+    differs = distances > NEAREST_STEPS * step + 1e-12 * np.abs(wanted.values)
+    # The conversion fails if one calendar lacks a date of the other, such as February 30.
+    lacks_date = own.calendar != wanted.calendar and np.isnan(distances).all()
+    if differs.any() or lacks_date:
+        with suppress(BackendError, ValueError, OverflowError, TypeError):  # there are no dates
+            differs = (differs | lacks_date) & ~_share_period(wanted, own, step)
+    return _describe_first_row(series, main, differs)
+
+
+def _get_times_to_compare(series: Series, main: Series) -> tuple[Times, Times] | None:
+    if not series.timeline or not main.timeline or series.timeline is main.timeline:
+        return None
+    if not all(series.list_times()) or not all(main.list_times()):
+        return None
+    return series.timeline.times, main.timeline.times
+
+
+def _share_period(times: Times, other: Times, step: float) -> np.ndarray:
+    """Return for each row whether both times lie in the same year or month, if that is the step.
+
+    The mean of such a period may be stamped with its first, its middle or its last day. With other
+    steps, the dates must be the same.
+    """
+    days = np.ptp(times._replace(values=np.array([0, step])).in_seconds().values) / _DAY_S
+    n_parts = 6  # from the year to the second
+    if 360 <= days <= 366:
+        n_parts = 1
+    elif 28 <= days <= 31:
+        n_parts = 2
+    pairs = zip(times.to_dates(), other.to_dates(), strict=True)
+    return np.array([a.timetuple()[:n_parts] == b.timetuple()[:n_parts] for a, b in pairs])
+
+
+def _describe_first_row(series: Series, main: Series, differs: np.ndarray) -> str:
     if not differs.any():
         return ""
+    assert series.timeline
+    assert main.timeline
     row = int(differs.argmax())
-    return (
-        f"{series.name} has the time {own.format(row)} where {main.name} has {wanted.format(row)}"
-    )
+    own = series.timeline.times.format(row)
+    wanted = main.timeline.times.format(row)
+    return f"{series.name} has the time {own} where {main.name} has {wanted}"
 
 
-def _are_equal(times: Times, other: Times, steps: float = _ROUNDING_STEPS) -> np.ndarray:
-    """Return for each row whether the times agree within so many of their shortest steps."""
+def _find_shortest_step(times: Times) -> float:
     lengths = np.diff(np.unique(times.values))
-    tolerance = steps * lengths.min() if len(lengths) else 0
+    return float(lengths.min()) if len(lengths) else 0
+
+
+def _are_equal(times: Times, other: Times) -> np.ndarray:
+    """Return for each row whether the times agree within a hundredth of the shortest step."""
+    tolerance = _ROUNDING_STEPS * _find_shortest_step(times)
     converted = other.convert_like(times)
     is_equal: np.ndarray = np.isclose(converted, times.values, rtol=1e-12, atol=tolerance)
     return is_equal

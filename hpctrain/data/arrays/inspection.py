@@ -234,7 +234,8 @@ class _Aligner:
                 f"{text}. Their rows are paired by position; if that is not intended, select the "
                 "same times in both",
             )
-        if text := common_rows.describe_other_times(series, main, common_rows.NEAREST_STEPS):
+        trained_step = self._fields.time_step if self._fields else None
+        if text := common_rows.describe_unpaired_times(series, main, trained_step):
             self._add_mismatch(
                 f"{text}. Select the same times in both",
                 "; for a forecast, data.lead then shifts the targets. To pair the rows by position "

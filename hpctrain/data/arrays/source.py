@@ -21,7 +21,7 @@ from hpctrain.data.arrays.variable import Names, Variable, as_list, check_equal_
 from hpctrain.data.loading.validation_split import ComputedRows, Rows, split_rows
 from hpctrain.data.sources.custom_dataset import infer_spec, wrap_datasets
 from hpctrain.data.spec import DataSets, Spec
-from hpctrain.errors import ConfigError, DataError
+from hpctrain.errors import ConfigError, DataError, DataMismatchError
 
 if TYPE_CHECKING:
     from hpctrain.data.config import ArrayFiles
@@ -179,7 +179,7 @@ def _survey(config: ArrayFiles) -> _Survey:
     names = _names_by_key(config.inputs, config.targets, config.test_inputs, config.test_targets)
     inspection = inspect_variables(config, names)
     if inspection.mismatches and not config.is_for_stored_run:
-        raise DataError(inspection.mismatches[0])
+        raise DataMismatchError(inspection.mismatches[0])
     reading = _plan_reading(config, inspection.variables)
     train, test = _open_datasets(config.root, names, reading)
     survey = _Survey(reading, inspection, [train] if test is None else [train, test])

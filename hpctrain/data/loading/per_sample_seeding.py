@@ -43,6 +43,24 @@ def _seed_global_rngs(bits: int) -> None:
     torch.default_generator.manual_seed(bits)
 
 
+@contextmanager
+def record_generator_seeds() -> Iterator[list[Any]]:
+    """Yield a list of the seeds that `numpy.random.default_rng` is given, with None for no seed."""
+    seeds: list[Any] = []
+    default_rng = np.random.default_rng
+
+    def record(seed: Any = None) -> np.random.Generator:
+        if np.random.default_rng is record:  # A module may have imported it for later calls.
+            seeds.append(seed)
+        return default_rng(seed)
+
+    np.random.default_rng = record
+    try:
+        yield seeds
+    finally:
+        np.random.default_rng = default_rng
+
+
 class WorkerSeedingIndex:
     """A sample index that carries an RNG seed to a `DataLoader` worker process.
 

@@ -26,7 +26,7 @@ from hpctrain.data.loading.map_dataset import (
 )
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
-from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.per_sample_seeding import record_generator_seeds, temporary_seed
 from hpctrain.data.loading.validation_split import Rows, split_rows
 from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec, Task
@@ -58,9 +58,11 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
     """
     factory, arguments = config.get_dataset_factory()
     with temporary_seed(_FACTORY_SEED):
-        train, test = factory(*arguments)
+        with record_generator_seeds() as seeds:
+            train, test = factory(*arguments)
         spec, hint = infer_spec(config, train)
-    return wrap_datasets(config, train, test, split_rows(config, train, test), spec, hint, seed)
+    data = wrap_datasets(config, train, test, split_rows(config, train, test), spec, hint, seed)
+    return replace(data, is_unseeded=any(given is None for given in seeds))
 
 
 def wrap_datasets(

@@ -19,7 +19,7 @@ FailureKind = Literal[
 
 - device: This rank's own GPU has failed, is busy or is missing.
 - io: A file system or a connection has failed.
-- permanent: Wrong usage or configuration, `sys.exit` in training, or a repeated stall.
+- permanent: Wrong usage or settings, changed data, `sys.exit` in training, or a repeated stall.
 - memory: The host or a GPU is out of memory.
 - nan: The loss, a gradient or the state holds inf or NaN.
 - error: Any other exception.
@@ -64,7 +64,9 @@ def classify_failure(error: BaseException) -> FailureKind:
         return "memory"
     if isinstance(error, errors.NonFinite):
         return "nan"
-    # A DataError also wraps whatever the user's dataset has raised, which may not happen again.
+    if isinstance(error, errors.DataMismatchError):
+        return "permanent"
+    # Any other DataError may wrap an error of the user's dataset, which may not happen again.
     if isinstance(error, errors.HpctrainError) and not isinstance(error, errors.DataError):
         return "permanent"
     return "error"

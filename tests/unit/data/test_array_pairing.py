@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,7 @@ import pytest
 import hpctrain
 from hpctrain.cli.check_config import check
 from hpctrain.data import ArrayFiles
-from hpctrain.errors import DataError
+from hpctrain.errors import DataError, DataMismatchError
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.support.array_files import load_arrays, train
 from tests.support.field_files import UNET, forecast_of, make_series, read_samples, shift
@@ -24,6 +25,12 @@ HELD_OUT = {"test_inputs": ["b.nc:v"], "test_targets": ["b.nc:v"]}
 def write(**files):
     for name, series in files.items():
         series.to_netcdf(f"{name}.nc")
+
+
+def list_dates(start, **options):
+    import xarray
+
+    return xarray.date_range(start, periods=20, use_cftime=True, **options)
 
 
 def days_later(series, days):
@@ -43,6 +50,18 @@ def write_shifted_second_input():
 def write_shifted_validation_targets():
     write(a=make_series(), b=make_series(), c=days_later(make_series(), -2))
     return forecast_of(**HELD_OUT | {"test_targets": ["c.nc:v"]})
+
+
+def write_means_of_the_previous_month():
+    months = make_series(freq="MS")
+    write(x=months, y=days_later(months, -15))
+    return PAIRS
+
+
+def write_days_of_another_calendar():
+    days = list_dates("2011-02-20", calendar="360_day")
+    write(x=make_series(), y=make_series().assign_coords(time=days))
+    return PAIRS
 
 
 def write_other_stations():
@@ -87,6 +106,8 @@ def write_validation_with_another_time_step():
     [
         (write_shifted_second_input, "y.nc:v has the time 2001-01-02 .* data.lead"),
         (write_shifted_validation_targets, "c.nc:v has the time 2000-12-30"),
+        (write_means_of_the_previous_month, "has the time 2000-12-17"),
+        (write_days_of_another_calendar, "has the time 2011-02-20"),
         (write_other_stations, "station = A, B, C, E"),
         (write_static_field_of_another_area, "z.nc:v has lat = 80.1"),
         (write_later_file_on_a_shifted_grid, "x2.nc:v has lat = 40.1"),
@@ -98,7 +119,7 @@ def write_validation_with_another_time_step():
 )
 def test_doubtful_pairs_are_refused_unless_alignment_is_off(write_files, message):
     keys = write_files()
-    with pytest.raises(DataError, match=f"{message}.* data.align = false"):
+    with pytest.raises(DataMismatchError, match=f"{message}.* data.align = false"):
         load_arrays(**keys)
     if write_files is not write_static_field_of_another_area:  # which needs the alignment
         load_arrays(**keys, align=False).close()
@@ -117,6 +138,32 @@ def test_doubtful_pairs_are_refused_unless_alignment_is_off(write_files, message
 def test_coordinates_that_leave_no_doubt_pair_the_arrays(change):
     write(x=make_series(), y=change(make_series()))
     assert np.array_equal(*read_samples(**PAIRS)[0])
+
+
+@pytest.mark.parametrize(
+    ("freq", "other_freq", "calendar", "days"),
+    [
+        ("MS", "MS", "standard", 15),
+        ("MS", "ME", "standard", 0),
+        ("ME", "ME", "360_day", 0),
+        ("YS", "YS", "noleap", 182),
+    ],
+)
+def test_means_of_the_same_month_or_year_are_paired(freq, other_freq, calendar, days):
+    times = list_dates("2001-01-01", freq=other_freq, calendar=calendar)
+    other = make_series().assign_coords(time=times + timedelta(days))
+    write(x=make_series(freq=freq), y=other)
+    assert np.array_equal(*read_samples(**PAIRS)[0])
+
+
+def test_predict_accepts_for_a_single_time_what_training_accepted():
+    series = make_series(noise=30)
+    later = days_later(series, 0.25)
+    write(x=series, y=later, x0=series[:1], y0=later[:1], y1=later[1:2])
+    train({"inputs": ["x.nc:v", "y.nc:v"], "targets": "x.nc:v"}, UNET)
+    assert len(hpctrain.predict("run", "x0.nc,y0.nc")) == 1
+    with pytest.raises(DataError, match="Select the same times"):
+        hpctrain.predict("run", "x0.nc,y1.nc")
 
 
 def test_tiles_other_levels_and_another_resolution_need_no_common_grid():

@@ -15,11 +15,11 @@ import pyarrow
 import pytest
 import torch
 from PIL import Image
-from torch.utils.data import Dataset, TensorDataset, random_split
+from torch.utils.data import Dataset, Subset, TensorDataset, random_split
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.config.loader import load_config
-from hpctrain.data import fingerprint, value_summary
+from hpctrain.data import fingerprint, sample_summaries, value_summary
 from hpctrain.data.arrays.joined_array import JoinedArray
 from hpctrain.data.config import ArrayFiles, CustomData, ImageFolder, Libsvm, NamedColumns, Text
 from hpctrain.data.fingerprint import Fingerprint, fingerprint_data
@@ -27,6 +27,7 @@ from hpctrain.data.value_summary import summarize_values
 from hpctrain.errors import EXIT_DATA
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo
+from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.threads import run_threads
 from hpctrain.transport.threads.rank_thread_scheduler import RankError
 from tests.support.array_files import train, write_hdf5
@@ -161,6 +162,32 @@ def test_few_rows_of_large_arrays_show_another_order(monkeypatch):
     assert counts == [4] * 4
 
 
+def test_few_rows_of_many_files_show_another_order(monkeypatch):
+    monkeypatch.setattr(sample_summaries, "_MAX_FILES", 1)
+    write_hdf5("a.h5", x=VALUES)
+    write_hdf5("1.h5", x=VALUES[:30])
+    write_hdf5("2.h5", x=VALUES[30:])
+    source = ArrayFiles(inputs="[0-9].h5:x", targets="[0-9].h5:x")
+    before = take(source)
+    assert before.summaries["training inputs"].exact == f"48 {32 * 3}"
+    assert not changes(ArrayFiles(inputs="a.h5:x", targets="a.h5:x"), before)
+    Path("1.h5").rename("3.h5")
+    assert changes(source, before)
+
+
+def test_few_large_images_are_decoded_and_stay_comparable(monkeypatch):
+    write_images()
+    source = ImageFolder(**IMAGES)
+    before = take(source)
+    monkeypatch.setattr(sample_summaries, "_THUMBNAIL_BYTES", 1)
+    levels = take(source).summaries["training images"].numbers
+    assert len(levels) - levels.count(None) == 12  # of one image
+    assert not changes(source, before)
+    for file in Path("images").glob("*/*.png"):
+        Image.new("RGB", (8, 8)).save(file)
+    assert "training images" in changes(source, before)
+
+
 def test_images_change_with_their_pictures_but_not_with_their_encoding():
     write_images()
     source = ImageFolder(**IMAGES | {"augment": "crop-flip"})
@@ -280,6 +307,31 @@ def test_no_item_is_read_and_what_differs_between_ranks_is_no_change(monkeypatch
     assert not changes(source, take(source, ranks=2))
 
 
+def split_without_seed():
+    dataset = TensorDataset(torch.from_numpy(VALUES), torch.from_numpy(LABELS))
+    order = np.random.default_rng().permutation(60)
+    return Subset(dataset, order[:40]), Subset(dataset, order[40:])
+
+
+def test_unseeded_noise_resumes_on_one_rank_but_another_split_is_a_change():
+    default_rng = np.random.default_rng
+    data = {"kind": f"{__name__}:make_noise"}
+    train(data, steps=2)
+    assert train(data).complete
+    assert np.random.default_rng is default_rng
+    source = CustomData(kind=f"{__name__}:split_without_seed")
+    assert changes(source, take(source))
+
+
+@pytest.mark.parametrize("gap", [np.nan, np.inf])
+def test_gaps_do_not_hide_another_order_of_small_values(gap):
+    rain = 1e-5 * VALUES
+    rain[:, 0] = gap
+    before = summarize_values(rain, 60)
+    assert summarize_values(rain[::-1], 60).differs_from(before)
+    assert not summarize_values(rain.astype(np.float32), 60).differs_from(before)
+
+
 def test_a_changed_table_needs_consent_which_does_not_cover_a_later_change():
     write_table()
     train(TABLE, steps=2)
@@ -290,6 +342,7 @@ def test_a_changed_table_needs_consent_which_does_not_cover_a_later_change():
         with pytest.raises(RankError, match=r"a.csv .* data.changed_after_step=2$") as refusal:
             train(TABLE, steps=steps, ranks=2)
         assert refusal.value.__cause__.exit_code == EXIT_DATA
+        assert classify_failure(refusal.value.__cause__) == "permanent"  # so no job retries it
     assert [file.read_bytes() for file in kept] == contents
     with pytest.raises(RankError, match="samples that were trained on"):
         evaluate()
@@ -330,16 +383,30 @@ def train_with_file_hashes_only(monkeypatch, data):
         train(data, steps=2)
 
 
-@pytest.mark.parametrize("is_saved_config", [False, True])
-def test_a_checkpoint_without_summaries_is_compared_by_the_means(monkeypatch, is_saved_config):
+def test_a_checkpoint_without_summaries_is_compared_by_the_means(monkeypatch):
     write_table()
     train_with_file_hashes_only(monkeypatch, TABLE)
-    saved = load_config(Path("run/config.toml")).run.data.model_dump(exclude_none=True)
-    data = saved if is_saved_config else TABLE
     write_table(make_table().sort_values("a"))
     with pytest.raises(RankError, match="differ in their training rows"):
-        train(data)
+        train(TABLE)
+    write_table(float_format="%.3f")
+    assert train(TABLE).complete
+
+
+def test_given_means_prove_no_change_for_a_checkpoint_without_summaries(monkeypatch):
+    data = TABLE | {"mean": [0.5] * 3, "std": [2.0] * 3}
+    write_table()
+    train_with_file_hashes_only(monkeypatch, data)
     write_table(lineterminator="\r\n")
+    assert train(data).complete
+
+
+@pytest.mark.parametrize("convert", [np.float32, np.asfortranarray])
+def test_another_layout_is_no_change_for_a_checkpoint_without_summaries(monkeypatch, convert):
+    np.save("x.npy", VALUES)
+    data = {"inputs": "x.npy", "targets": "x.npy"}
+    train_with_file_hashes_only(monkeypatch, data)
+    np.save("x.npy", convert(VALUES))
     assert train(data).complete
 
 
