@@ -7,6 +7,7 @@ from functools import partial
 from torch.optim import Optimizer
 
 from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
+from hpctrain.custom_loop.checks.late_creation_check import refuse_late_creation
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
 from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
@@ -41,7 +42,9 @@ class ScriptChecks(LoopListener):
             loader.on_first_batch = source.warn_on_restarting_counter
             loader.watch_pass = partial(warn_of_unsaved_stream_state, warn=loader.warn_by_name)
 
-    def on_outer_loop(self, *, counts_steps: bool) -> None:
+    def on_outer_loop(self, indices: range, *, counts_steps: bool) -> None:
+        if self._unresumable and not self._position.step:
+            refuse_late_creation(indices)
         self.untracked.watch_new_objects()
         if self._checkpoints.phase is not Phase.TRAINING:
             self._state.found.restore_before_loop()

@@ -8,7 +8,7 @@ from torch.optim import Optimizer
 class LoopListener:
     """Observes a training loop without changing it. The default methods do nothing."""
 
-    def on_outer_loop(self, *, counts_steps: bool) -> None:
+    def on_outer_loop(self, indices: range, *, counts_steps: bool) -> None:
         """Note that an outermost loop over `epochs` or `steps` begins."""
 
     def on_batch(self, loader: object) -> None:

@@ -254,7 +254,7 @@ class ResumeManager:
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None
-            self.listener.on_outer_loop(counts_steps=stops)
+            self.listener.on_outer_loop(range(start, end), counts_steps=stops)
             steps_per_iteration = 1 if stops else self._count_epoch_batches()
             for model in self.state.models:
                 model.fit_to_run(max(end - start, 1) * steps_per_iteration)
@@ -497,6 +497,10 @@ class ResumeManager:
     def withhold_final_checkpoint(self) -> None:
         """Keep a checkpoint that `join` writes from counting before the script's exit. Local."""
         self._run_manager.checkpointer.withholds_saves = True
+
+    def note_early_stop(self) -> None:
+        """Note that a framework has ended its loop early, which a later failure undoes. Local."""
+        self._has_left_loop = not self._relaunch.was_complete  # a relaunch only repeats the stop
 
     def prepare_for_failure_after_join(self) -> None:
         """Make sure that a loop that was left early can resume if the script fails later. Local."""
