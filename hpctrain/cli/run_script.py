@@ -81,6 +81,8 @@ def run(
     if argv[0].endswith(".py"):
         argv.insert(0, sys.executable)
     os.environ[START_FOLDER_VAR] = os.getcwd()
+    # A vocabulary that is numbered from a set must be the same on every rank and in every job.
+    os.environ.setdefault("PYTHONHASHSEED", "0")
     if out is not None:
         out = out.expanduser()
         os.environ[RUN_DIR_VAR] = str(out.absolute())

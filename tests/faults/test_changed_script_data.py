@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import numpy as np
 
 from hpctrain.errors import EXIT_DATA, EXIT_STOPPED
@@ -48,3 +50,14 @@ def test_a_sorted_table_is_refused_and_the_run_stays_resumable(jobs):
         np.save(jobs.folder / "table.npy", rows)
         job = jobs.command(2, "run", "--ddp", "--out", "run", "train.py")
         assert job.wait() == code, job.text()
+
+
+def test_a_set_has_one_order_on_all_ranks_and_in_all_jobs(jobs):
+    (jobs.folder / "words.py").write_text("print('order', ''.join(set('abcdefghijklmnop')))")
+    orders = []
+    for _ in range(2):
+        job = jobs.command(2, "run", "words.py")
+        assert job.wait() == 0, job.text()
+        orders += re.findall(r"[a-p]{16}", job.text())
+    assert len(orders) == 4
+    assert len(set(orders)) == 1

@@ -95,6 +95,8 @@ VARIABLES: dict[str, dict[str, str]] = {
     "Variables that `hpctrain run` sets for a script": {
         "HPCTRAIN_OUT": "The absolute path of the run folder, set if you pass `--out`. This "
         "variable overrides the `out` argument of the first `hpctrain.track`.",
+        "PYTHONHASHSEED": "`0`, unless you have set it. A set of strings then has the same order "
+        "on every rank and in every job.",
         "HPCTRAIN_WALLTIME": "The time limit in seconds, set if you pass `--walltime`. If the "
         "script also passes `walltime` to `hpctrain.track`, the shorter limit applies.",
         "HPCTRAIN_START_FOLDER": "The working directory in which the script was started. A "
