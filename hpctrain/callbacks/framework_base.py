@@ -183,8 +183,13 @@ class FrameworkCheckpointer:
         """Call a function when the run closes, to remove a patch of the framework. Local."""
         self._handle.model.cleanup.callback(undo)
 
-    def mark_run_complete(self) -> None:
-        """Mark the run as complete, so that a relaunch has nothing left to train. Collective."""
+    def mark_run_complete(self, *, has_stopped_early: bool) -> None:
+        """Mark the run as complete, so that a relaunch has nothing left to train. Collective.
+
+        A run that has stopped early trains on if its script fails afterward.
+        """
+        if has_stopped_early:
+            self._manager.note_early_stop()
         # Leaving the block completes the run. `join` would not, if `fit` runs in an `except` block.
         with self._handle:
             pass

@@ -258,7 +258,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """Log the last metrics and mark the run as complete. Collective."""
         self._log_new_metrics(trainer)
         if self._tracker:
-            self._tracker.mark_run_complete()
+            self._tracker.mark_run_complete(has_stopped_early=trainer.should_stop)
             self._tracker = self._state = None
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:

@@ -357,7 +357,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         assert self._tracker is not None
         self._stopped_early = state.global_step < state.max_steps
         self._ended = True
-        self._tracker.mark_run_complete()
+        self._tracker.mark_run_complete(has_stopped_early=self._stopped_early)
         self._tracker = None
 
     def state_dict(self) -> dict[str, Any]:
