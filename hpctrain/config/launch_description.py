@@ -6,11 +6,17 @@ import hashlib
 import json
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import RESULT_AFFECTING_SECTIONS
 from hpctrain.config.secrets import redact_config
 from hpctrain.runs.experiment.launch_record import Launch, describe_launch
+
+_SUBJECT = {"seed": True, "model": True, "data": {"kind", "args"}}
+"""The keys that tell two files' experiments apart in a named folder. The data's paths are not among
+them, because the data may have been copied, and a resume compares their samples.
+"""
 
 
 def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | None) -> Launch:
@@ -18,13 +24,13 @@ def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | 
     entries = {
         "config_file": _find_user_file(loaded.source),
         "settings": _compute_checksum(loaded, RESULT_AFFECTING_SECTIONS),
-        "subject": _compute_checksum(loaded, {"seed", "data", "model"}),
+        "subject": _compute_checksum(loaded, _SUBJECT),
     }
     return describe_launch(arguments).model_copy(update=entries)
 
 
-def _compute_checksum(loaded: LoadedConfig, sections: set[str]) -> str:
-    text = json.dumps(redact_config(loaded.run.model_dump(include=sections)), default=str)
+def _compute_checksum(loaded: LoadedConfig, keys: set[str] | dict[str, Any]) -> str:
+    text = json.dumps(redact_config(loaded.run.model_dump(include=keys)), default=str)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 

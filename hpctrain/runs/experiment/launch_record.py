@@ -28,7 +28,7 @@ class Launch(BaseModel, frozen=True):
     settings: str = ""
     """A checksum of the configuration's sections that affect the result, if there is one."""
     subject: str = ""
-    """A checksum of its seed, its data and its model."""
+    """A checksum of its seed, its model, and the kind and arguments of its data."""
     job: JobIdentity = JobIdentity()
 
     def complete_with(self, earlier: Launch) -> Launch:

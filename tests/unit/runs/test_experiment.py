@@ -220,7 +220,9 @@ def test_a_configuration_continues_its_run_when_edited_but_not_that_of_another_f
     assert continues(configure("a.toml", "seed = 1", "lr.base=0.3"))
     assert continues(configure("longer.toml", "seed = 1\n[train]\nepochs = 99"))
     assert continues(configure("faster.toml", "seed = 1\n[lr]\nbase = 0.3"))
+    assert continues(configure("copied.toml", "seed = 1\n[data]\nroot = '/scratch/data'"))
     assert not continues(configure("b.toml", "seed = 2"))
+    assert not continues(configure("c.toml", "seed = 1\n[data]\nkind = 'synthetic'"))
 
     done = store(configure("a.toml", "", "seed=1"), Path("runs/x-001"), "complete")
     stopped = store(configure("a.toml", "", "seed=2"), Path("runs/x-002"))
