@@ -327,7 +327,7 @@ def find_given_secrets() -> dict[str, str]:
     known = set(_remembered)
     for _, value, redacted in given:
         remember_secrets(value, redacted)
-    _remembered.difference_update(filter(is_ordinary_word, _remembered - known))
+    _remembered.difference_update([word for word in _remembered - known if is_ordinary_word(word)])
     arguments = redact_arguments(sys.argv)
     remember_secrets(sys.argv, arguments)
     given += zip(("", *arguments), sys.argv, arguments, strict=False)

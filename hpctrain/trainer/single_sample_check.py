@@ -107,7 +107,7 @@ class SingleSampleCheck:
 
         # A resumed run keeps its batches, also on another number of ranks.
         if counters is not None:
-            self.tiny_batch = int(counters.get("tiny_batch", 0))
+            self.tiny_batch = int(counters.get("tiny_batch") or 0)
         elif at_risk:
             is_synchronized = all(isinstance(layer, nn.SyncBatchNorm) for layer in at_risk)
             self.tiny_batch = _TINY_PASS if is_synchronized else _TINY_PASS * ranks
