@@ -90,7 +90,9 @@ class Jobs:
 
     def start(self, ranks: int, *arguments: str, config: str = "", **environment: str) -> Job:
         """`hpctrain train` with the base configuration and these arguments."""
-        path = self.folder / f"config-{len(self.started)}.toml"
+        # Another file would be another experiment, so a job edits that of the ended ones.
+        n_running = sum(job.process.poll() is None for job in self.started)
+        path = self.folder / (f"config-{len(self.started)}.toml" if n_running else "job.toml")
         path.write_text(f'base = "base.toml"\nname = "job"\n{config}')
         return self.command(ranks, "train", str(path), *arguments, **environment)
 

@@ -103,4 +103,5 @@ def test_a_script_may_finalize_mpi_without_a_join(jobs, start, end, exit_code):
     script.write_text(f"import horovod.torch\n{start}{TRACKED}{end}")
     job = jobs.run(2, sys.executable, str(script))
     assert job.wait() == exit_code, job.text()
-    assert read_status(jobs.folder / "runs/tracked-001").state == "complete"
+    state = read_status(jobs.folder / "runs/tracked-001").state
+    assert state == ("failed" if exit_code else "complete")

@@ -18,7 +18,7 @@ def test_a_stopped_run_takes_the_steps_of_the_plain_trainer(run_ranks):
     command = ["-m", "hpctrain", "run", "--ddp", "--out", "run", SCRIPT]
     stopped = run_ranks(2, *command, "plain", "tracked", env=SCRIPT_ENV)
     assert stopped.returncode == EXIT_STOPPED, stopped.stderr
-    resumed = run_ranks(2, *command, "tracked", env=SCRIPT_ENV)
+    resumed = run_ranks(2, *command, "tracked", env=SCRIPT_ENV | {"HPCTRAIN_CONTINUE": "run"})
     assert resumed.returncode == 0, resumed.stderr
     for rank in range(2):
         steps = Path(f"tracked.{rank}").read_text().splitlines()

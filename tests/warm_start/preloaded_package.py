@@ -4,7 +4,6 @@
 the arguments. A worker repeats all that at its own import, so a script sees the usual order.
 """
 
-import builtins
 import importlib
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
@@ -22,10 +21,10 @@ class PreloadedPackage:
     """The finder and loader that answers the first `import hpctrain`."""
 
     def __init__(self) -> None:
-        before = sys.exit, builtins.exit, builtins.quit, list(sys.meta_path)
+        before = sys.exit, list(sys.meta_path)
         for name in MODULES:
             importlib.import_module(name)
-        sys.exit, builtins.exit, builtins.quit, sys.meta_path[:] = before
+        sys.exit, sys.meta_path[:] = before
         names = [name for name in sys.modules if name.partition(".")[0] == "hpctrain"]
         assert "hpctrain.cli.startup_output" not in names, "it would keep the server's streams"
         self.modules = {name: sys.modules.pop(name) for name in names}

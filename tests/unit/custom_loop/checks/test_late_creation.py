@@ -9,7 +9,7 @@ import pytest
 
 from hpctrain.errors import UsageError
 from hpctrain.transport.threads import RankError
-from tests.unit.custom_loop.test_found_state import launch
+from tests.support.stoppable_job import launch
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 
