@@ -145,10 +145,10 @@ class DataSets:
     """A hint that the data may be misinterpreted, with the config key that would correct it."""
     unreadable: Collection[str] = ()
     """Files that this rank has failed to read so far, and replaced with others."""
-    is_unseeded: bool = False
-    """True if the user's function made a generator without a seed, so its values may be random."""
     fields: dict[str, Any] = field(default_factory=dict)
     """The axes, coordinates and units of array files, as JSON data."""
+    is_unseeded: bool = False
+    """True if the user's function made a generator without a seed, so its values may be random."""
 
     @property
     def nbytes(self) -> int:
