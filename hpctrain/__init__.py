@@ -10,10 +10,7 @@ from __future__ import annotations
 
 import importlib
 import os
-import sys
 from typing import TYPE_CHECKING, Any
-
-from hpctrain.compat.moved_names import MovedNameFinder
 
 __version__ = "0.12.0.dev0"
 __all__ = [
@@ -73,10 +70,6 @@ def __getattr__(name: str) -> Any:
 def __dir__() -> list[str]:
     return __all__
 
-
-# This finder must precede Python's file finder, which would load the modules of a moved package a
-# second time under their old names.
-sys.meta_path.insert(0, MovedNameFinder())
 
 # A scheduler may send SIGUSR1 while the script is still importing.
 importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_import()

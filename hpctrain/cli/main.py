@@ -23,7 +23,6 @@ from hpctrain.cli import startup_timeout
 from hpctrain.cli.console_output import print_escaped
 from hpctrain.cli.help_format import SectionedHelpCommand, SectionedHelpGroup
 from hpctrain.cli.startup_output import mute_output, print_to_real_stderr
-from hpctrain.compat.moved_names import import_moved_name
 from hpctrain.errors import (
     EXIT_COMPLETE,
     EXIT_PROCESS_LOST,
@@ -179,8 +178,7 @@ def __getattr__(name: str) -> Any:
     """Build `app`, the typer app with all commands, only for those who ask for it."""
     if name == "app":
         return _build_app(_ALL_COMMANDS)
-    # Also resolve names that have moved to other modules, so that old imports keep working.
-    return import_moved_name(__name__, name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def run_command_line(arguments: list[str]) -> int:

@@ -7,8 +7,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Protocol, runtime_checkable
 
-from hpctrain.compat.released_constructors import accept_released_field_orders
-
 if TYPE_CHECKING:
     import numpy as np
     from torch import Tensor
@@ -111,7 +109,6 @@ SAME_SPLIT_HINT = "the validation set is the training set"
 """The `DataSets.hint` for a validation set that is the training set."""
 
 
-@accept_released_field_orders
 @dataclass
 class DataSets:
     """A loaded dataset: its training and validation splits, their shapes and task, and metadata."""

@@ -36,4 +36,3 @@ __all__ = [
     "Quantize",
     "Topk",
 ]
-__all__ += ["Quantise"]  # compat/ resolves this British spelling

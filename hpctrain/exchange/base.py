@@ -8,11 +8,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Literal, cast
 
-from hpctrain.compat.renamed_methods import (
-    RENAMED_IN_EXCHANGES,
-    AcceptsReleasedNames,
-    alias_exchange_names,
-)
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.state import State
@@ -23,7 +18,7 @@ if TYPE_CHECKING:
     from hpctrain.exchange.topk.adam_rule import AdamRule
 
 
-class Exchange(AcceptsReleasedNames):
+class Exchange:
     """Base class of the methods that sum gradients across ranks, such as all-reduce or top-k.
 
     A step calls `arm`, the last backward pass, `finish`, `apply`, and then the optimizer's step.
@@ -56,7 +51,6 @@ class Exchange(AcceptsReleasedNames):
     parameter_without_adam: str = ""
     """The name of a compressed parameter that Adam does not update; it disables `adam_rule`."""
     _snapshot: State | None = None
-    _renamed_methods = RENAMED_IN_EXCHANGES
 
     @property
     def awaited_bucket_index(self) -> int:
@@ -234,7 +228,6 @@ def adopt_exchange(built: object) -> Exchange:
 
     A user's exchange need not derive from `Exchange`. It then declines top-k's optional features.
     """
-    alias_exchange_names(built)
     if not isinstance(built, Exchange):
         defaults = Exchange()
         attributes = ("always_has_residual", "adam_rule", "parameter_without_adam")

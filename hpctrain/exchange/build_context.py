@@ -41,8 +41,8 @@ class ExchangeContext:
     """In a custom training loop, returns the number by which this step's gradient must be divided
     before it enters a residual. It yields handles until all ranks have started backward.
     """
-    moved: bool = False
-    """The value of `may_perturb_parameters`, under its released argument name."""
+    may_perturb_parameters: bool = False
+    """True if a regularizer may shift the parameters until a step's backward passes end."""
     run_sizing: BucketSizing | None = None
     """The ranks and device for which buckets are sized; None means the current ones."""
     group: int | None = None
@@ -99,11 +99,6 @@ class ExchangeContext:
     def bucket_sizing(self) -> BucketSizing:
         """Gives the default size of gradient buckets, which a resumed run keeps."""
         return self.run_sizing or BucketSizing(self.comm.size, on_gpu=not self.on_host)
-
-    @property
-    def may_perturb_parameters(self) -> bool:
-        """True if a regularizer may shift the parameters until a step's backward passes end."""
-        return self.moved
 
     @property
     def on_host(self) -> bool:

@@ -18,5 +18,3 @@ from __future__ import annotations
 from hpctrain.optimizer.config import AdamW, CustomOptimizer, OptimizerConfig, Sgd
 
 __all__ = ["AdamW", "CustomOptimizer", "OptimizerConfig", "Sgd"]
-# compat/ resolves these British spellings.
-__all__ += ["CustomOptimiser", "OptimiserConfig"]

@@ -29,7 +29,6 @@ __all__ = [
     "Wasserstein",
     "require_fit",
 ]
-__all__ += ["RegulariserConfig", "RegulariserTable"]  # released spellings, which compat/ resolves
 
 
 def require_fit(regularisers: Sequence[RegularizerConfig], gives: str) -> None:

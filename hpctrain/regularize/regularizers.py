@@ -15,11 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from hpctrain.compat.renamed_methods import AcceptsReleasedNames, alias_renamed_methods
 from hpctrain.state import State
 
 
-class Regularizer(AcceptsReleasedNames):
+class Regularizer:
     """Base class of regularizers: no-op hooks that a subclass overrides as needed."""
 
     def perturb(self, step: int, gradient: Callable[[], None]) -> None:
@@ -64,7 +63,7 @@ class RegularizerChain:
     """
 
     def __init__(self, regularizers: Sequence[tuple[str, Regularizer]]) -> None:
-        self._by_kind = {kind: alias_renamed_methods(method) for kind, method in regularizers}
+        self._by_kind = dict(regularizers)
 
     def perturb_parameters(self, step: int, gradient: Callable[[], None]) -> None:
         """Let each regularizer perturb the parameters before the gradient is computed (SAM)."""

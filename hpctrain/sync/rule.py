@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol
 import torch
 from torch import Tensor
 
-from hpctrain.compat.renamed_methods import AcceptsReleasedNames
 from hpctrain.errors import ConfigError, NonFinite
 from hpctrain.params import vector_ops
 from hpctrain.state import State
@@ -193,7 +192,7 @@ class Rule(Protocol):
         """Restore the synchronization method's state from a checkpoint."""
 
 
-class PeriodicRule(AcceptsReleasedNames):
+class PeriodicRule:
     """Base class of methods that synchronize the model replicas' parameters every few steps.
 
     Each synchronization (a round) blocks until all replicas have taken part, as in local SGD.
@@ -316,7 +315,7 @@ class ShardedRule(PeriodicRule):
         self._payload.read(everything, out=vector_N)
 
 
-class AsyncSyncRule(AcceptsReleasedNames):
+class AsyncSyncRule:
     """Base class of parameter synchronization methods in which no replica waits for another.
 
     They send non-blocking messages and poll for incoming ones at every training step.

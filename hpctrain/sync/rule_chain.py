@@ -16,7 +16,6 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from dataclasses import dataclass, replace
 
 from hpctrain.compat.kept_settings import read_kept_settings
-from hpctrain.compat.renamed_methods import alias_renamed_methods
 from hpctrain.compat.stored_state import drop_ignored_buffers
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
@@ -50,9 +49,6 @@ class NamedSyncRule:
     """
     build: Callable[[], Rule] | None = None
     """Creates the rule again, from the model's present weights. Collective."""
-
-    def __post_init__(self) -> None:
-        alias_renamed_methods(self.rule)
 
     @property
     def view(self) -> PayloadShard | WholePayload:

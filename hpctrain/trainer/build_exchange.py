@@ -68,7 +68,7 @@ def build_exchange_and_optimizer(
         replicas.replica_comm,
         make_reducer,
         run.optimiser,
-        moved=bool(run.regulariser),
+        may_perturb_parameters=bool(run.regulariser),
         run_sizing=sizing,
         group=network_group,
         seed=run.seed,

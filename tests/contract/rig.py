@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.compat.renamed_methods import alias_exchange_names
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer import OptimizerConfig, Sgd
@@ -80,7 +79,7 @@ class ExchangeRig:
         )
         scopes = RankGroupResolver(comm, row.groups) if row.groups else None
         context = ExchangeContext(self.flat, comm, reducers, row.optimiser, scopes=scopes)
-        self.exchange = alias_exchange_names(row.config.build(context))
+        self.exchange = row.config.build(context)
         self.n = self.flat.n_params
         self.initial_P = self.params()
         self.output_P = np.zeros(self.n)

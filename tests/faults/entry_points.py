@@ -8,7 +8,6 @@ provides the model and the data. An epoch has 4 steps, and scripts stop early af
 
 import contextlib
 import glob
-import importlib.util
 import json
 import multiprocessing
 import os
@@ -232,10 +231,9 @@ def main(entry_point):
         job_clock.install()
     if FAULT == "late":
         change_directory()
-        if importlib.util.find_spec("hpctrain.custom_loop.watchdog"):
-            from hpctrain.custom_loop import watchdog
+        from hpctrain.custom_loop.core import watchdog
 
-            watchdog._WARN_S, watchdog._HEARTBEAT_S = 2.0, 0.5
+        watchdog._WARN_S, watchdog._HEARTBEAT_S = 2.0, 0.5
     torch.manual_seed(0)
     net = Net()
     if entry_point in ("lightning", "transformers"):

@@ -1,9 +1,8 @@
-"""The programs and run directories of commit 33bdb2e still work under MPI."""
+"""A run of commit 33bdb2e resumes under MPI."""
 
 from __future__ import annotations
 
 import json
-import runpy
 import shutil
 
 import pytest
@@ -15,13 +14,6 @@ from tests.support.recorded import losses
 from tests.support.stored_runs import RELEASED, stored_path
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.mark.ranks(2)
-@pytest.mark.parametrize("name", ["attached", "loops", "measured", "trained"])
-def test_a_released_example_program_runs(comm, rank_tmp_path, monkeypatch, name):
-    monkeypatch.chdir(rank_tmp_path)
-    runpy.run_path(str(RELEASED / "programs" / f"{name}.py.txt"))
 
 
 def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):

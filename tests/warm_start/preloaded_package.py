@@ -21,10 +21,10 @@ class PreloadedPackage:
     """The finder and loader that answers the first `import hpctrain`."""
 
     def __init__(self) -> None:
-        before = sys.exit, list(sys.meta_path)
+        plain_exit = sys.exit
         for name in MODULES:
             importlib.import_module(name)
-        sys.exit, sys.meta_path[:] = before
+        sys.exit = plain_exit
         names = [name for name in sys.modules if name.partition(".")[0] == "hpctrain"]
         assert "hpctrain.cli.startup_output" not in names, "it would keep the server's streams"
         self.modules = {name: sys.modules.pop(name) for name in names}

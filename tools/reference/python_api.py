@@ -168,7 +168,7 @@ def _method_package(name: str) -> list[str]:
     others = []
     for member in package.__all__:
         cls = getattr(package, member)
-        if not inspect.isclass(cls) or member not in vars(package):  # or an earlier spelling
+        if not inspect.isclass(cls):
             continue
         definition = Definition.find(cls.__module__, cls.__name__)
         if issubclass(cls, Table) and (heading := configuration_keys.heading_of(cls)):

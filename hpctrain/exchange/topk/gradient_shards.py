@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
 import numpy as np
 import torch
 
-from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, alias_renamed_methods
 from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
@@ -558,8 +557,7 @@ class GradientShards(ABC):
 
     def _build_host_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
         """Create a flat collective that works on NumPy arrays, which may be a user's."""
-        collective = KINDS[self.kind](n, self.senders.count, self._coding, inbox, me)
-        return alias_renamed_methods(collective, RENAMED_IN_SPARSE_COLLECTIVES)
+        return KINDS[self.kind](n, self.senders.count, self._coding, inbox, me)
 
     def _decayed_parameters(self, layout: ShardLayout) -> torch.Tensor:
         """Return a shard's parameters if weight decay reads them, and else an empty tensor."""

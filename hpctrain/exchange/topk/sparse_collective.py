@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat.renamed_methods import RENAMED_IN_SPARSE_COLLECTIVES, AcceptsReleasedNames
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
@@ -76,7 +75,7 @@ class MessageHeaders:
         return CombinedHeader(self.finite, *sum_headers(messages_MB))
 
 
-class SparseCollective(AcceptsReleasedNames, ABC):
+class SparseCollective(ABC):
     """Base class of the algorithms that sum top-k sparsified gradients across nodes or ranks.
 
     An instance handles one shard, a contiguous part of a gradient bucket.
@@ -95,7 +94,6 @@ class SparseCollective(AcceptsReleasedNames, ABC):
         me: This sender's index; None on a rank that only reads the results.
     """
 
-    _renamed_methods = RENAMED_IN_SPARSE_COLLECTIVES
     _kernel: ChosenKernel = "numpy"
     _value_weights: SelectionWeights | None = None
 

@@ -50,10 +50,10 @@ def render_script(job: BatchJob, site: Site, scheduler: SchedulerLines) -> str:
     Raises:
         UsageError: The job has spare nodes or --min-nodes, but never restarts.
     """
-    return render_user_part(job, site, scheduler) + read_restart_logic(site.scheduler)
+    return _render_user_part(job, site, scheduler) + read_restart_logic(site.scheduler)
 
 
-def render_user_part(job: BatchJob, site: Site, scheduler: SchedulerLines) -> str:
+def _render_user_part(job: BatchJob, site: Site, scheduler: SchedulerLines) -> str:
     """Return the part of a job script that a user may edit, with the line that ends it. Pure.
 
     Raises:

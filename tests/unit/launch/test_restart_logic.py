@@ -6,7 +6,6 @@ import json
 import re
 import shutil
 import subprocess
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -198,27 +197,3 @@ def test_a_generated_script_needs_no_other_file_of_hpctrain(scheduler):
     script = render_job_script(CHAIN, Site(scheduler=scheduler))
     assert script.endswith(read_restart_logic(scheduler))
     assert not re.search(r"^\s*(source|\.) ", script, re.MULTILINE)
-
-
-def test_a_scheduler_that_was_written_as_snippets_still_trains_and_requeues(fakes, tmp_path):
-    from hpctrain.launch.script import Parts, assemble_job_script
-
-    snippets = Parts(
-        submit_command="bsub",
-        directives=["#BSUB -n 2"],
-        array_index_var="LSB_JOBINDEX",
-        signal_traps=["trap 'terminated=yes' TERM"],
-        identify_job=["job=3 job_id=3 attempt=1 allocated=(n1)"],
-        threads="5",
-        launch=["build_launch() { launch=(mpirun -n $#); }"],
-        read_job_state=["read_job_state() { left_s=99 interruption=''; }"],
-        before_attempt=["walltime=(--walltime=99)"],
-        run_on_nodes=['probe_on() { "${probe[@]}"; }'],
-        requeue=['requeue() { qsub "$script"; }'],
-    )
-    (tmp_path / JOB.folder).mkdir(parents=True)
-    fakes.plan("kill", "saves:75")
-    job = replace(CHAIN, signal_lead_s=1)
-    code, log = fakes.run(assemble_job_script(job, Site(scheduler="pbs"), snippets), tmp_path)
-    assert (code, fakes.n_launches, fakes.recorded_argv("qsub")) == (75, 2, [JOB.script]), log
-    assert fakes.environment()["OMP_NUM_THREADS"] == "5"

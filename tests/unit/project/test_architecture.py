@@ -62,7 +62,6 @@ LAYERS = [
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 
 COMPAT_LAYERS = {
-    "hpctrain.compat.bash_snippets": "launch",
     "hpctrain.compat.kept_micro_batch": "config",
     "hpctrain.compat.replaced_example": "config",
     "hpctrain.compat.run_location": "runs",

@@ -56,6 +56,16 @@ def test_commands_and_options_exist(page, block, capsys):
             assert run_command_line([*arguments, "--help"]) == 0, (line, capsys.readouterr().err)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_names_in_the_text_exist(page):
+    names = re.findall(r"`(hpctrain(?:\.\w+)+)(?:\(.*?\))?`", page.read_text())
+    for name in names:
+        is_file = name.endswith((".sif", ".def"))
+        if not is_file and not name.startswith("hpctrain.callbacks"):  # those need their libraries
+            resolve_name(name)
+
+
 @pytest.mark.parametrize(("page", "block"), code_blocks("python"))
 def test_python_examples_parse_and_use_only_existing_names(page, block):
     for node in ast.walk(ast.parse(block)):

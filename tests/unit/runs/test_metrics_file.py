@@ -298,7 +298,7 @@ def test_ranks_other_than_0_log_only_to_their_file(tmp_path, capsys):
 @pytest.mark.cold
 def test_metrics_file_needs_no_torch():
     code = (
-        "import sys; from hpctrain.trainer import stop_request; "
+        "import sys; from hpctrain.control import stop_request; "
         "from hpctrain.runs import run_folder, status_text, environment_info, progress_display; "
         "from hpctrain.runs import terminal_output, log_files; "
         "from hpctrain.runs.metrics import metrics_file, tensorboard; "

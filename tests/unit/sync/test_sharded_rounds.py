@@ -15,6 +15,7 @@ from hpctrain.custom_loop.replicas import backup as replica_backup
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.optimizer import muon
 from hpctrain.params.flat import FlatModel
+from hpctrain.research.sync import sparse_messages
 from hpctrain.research.sync.sparse_messages import BLOCK, SparseMessage, SparseRound
 from hpctrain.sync import (
     Average,
@@ -26,7 +27,6 @@ from hpctrain.sync import (
     Qsparse,
     SparseLoCo,
     hierarchical_allreduce,
-    sparse_messages,
 )
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout

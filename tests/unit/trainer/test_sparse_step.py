@@ -196,6 +196,10 @@ def test_an_exchange_that_decays_weights_waits_until_their_noise_is_removed(
     tmp_path, monkeypatch, gives, starts_early
 ):
     optimizer = {"kind": "sgd", "weight_decay": 0.05}
-    monkeypatch.setattr(ExchangeContext, "may_perturb_parameters", True)
+
+    def build_perturbed_context(*args, **named):
+        return ExchangeContext(*args, **named | {"may_perturb_parameters": True})
+
+    monkeypatch.setattr("hpctrain.trainer.build_exchange.ExchangeContext", build_perturbed_context)
     _, ctx = train(tmp_path, optimizer, steps=1, exchange=TOPK | {"gives": gives})
     assert ctx.exchange.starts_early == starts_early
