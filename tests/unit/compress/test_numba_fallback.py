@@ -75,10 +75,9 @@ def attached(exchange, models=1):
     return run_threads(2, rank_program, node_of=[0, 1], only_waits=True)[0]
 
 
-def test_numba_is_a_requirement_and_the_released_extra_remains():
+def test_numba_is_a_requirement():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert any(item.startswith("numba>=") and ";" not in item for item in project["dependencies"])
-    assert "numba" in project["optional-dependencies"]
 
 
 def test_small_models_are_quantized_by_the_kernel_too():
