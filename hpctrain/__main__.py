@@ -14,8 +14,8 @@ def main() -> None:
     try:
         _run_command()
     except Exception as error:
-        from hpctrain.compat.outdated_packages import describe_outdated_packages
         from hpctrain.errors import BackendError
+        from hpctrain.host.outdated_packages import describe_outdated_packages
 
         # Package versions are checked only after a failure, so a normal start loses no time and an
         # old package that works is not reported.

@@ -153,7 +153,7 @@ def main() -> None:
         check_commands()
         check_resume()
         # A copy does without the fixtures and plugins of the whole suite.
-        shutil.copy(ROOT / "tests/unit/compat/test_torch_compat.py", folder)
+        shutil.copy(ROOT / "tests/unit/top_level/test_torch_compat.py", folder)
         run("python", "-m", "pytest", "-m", "not slow", "test_torch_compat.py")
     print("make test-oldest: all passed")
 

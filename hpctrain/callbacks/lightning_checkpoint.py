@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.nn.utils import prune
 
+from hpctrain import torch_compat
 from hpctrain.callbacks.framework_base import import_framework
-from hpctrain.compat import torch_compat
 from hpctrain.state import strip_wrapper_prefixes
 
 lightning: Any = import_framework("lightning", "lightning.pytorch", "pytorch_lightning")

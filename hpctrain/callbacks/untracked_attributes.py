@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.params import stateful_objects
 from hpctrain.params.checksum import checksum_each_tensor
 

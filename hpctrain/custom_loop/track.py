@@ -19,7 +19,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.config_base import Table
 from hpctrain.custom_loop.core import multi_optimizer
 from hpctrain.custom_loop.core.dist_info import format_launch_command, warn_about_idle_cores

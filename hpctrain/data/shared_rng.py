@@ -30,7 +30,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import RandomSampler, WeightedRandomSampler
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 _MASK = 2**24 - 1
 """Limits checksums to 24 bits, so that their squares sum exactly over all ranks."""

@@ -15,10 +15,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from hpctrain.compat.outdated_packages import describe_outdated_packages
 from hpctrain.compress.numba_fallback import numba_import_error
 from hpctrain.doctor.system_info import ImportTestResult
 from hpctrain.errors import BackendError
+from hpctrain.host.outdated_packages import describe_outdated_packages
 from hpctrain.transport.gpu_assignment import has_intel_gpu
 
 # The timeout for all imports together. It must be shorter than the default of `doctor --limit`.

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 _RECOMPILE_LIMIT = 64
 """Maximum number of input shapes for which a layer's code is compiled."""

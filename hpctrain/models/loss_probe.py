@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, map_tensors
 from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.shared_rng import GLOBAL_RNGS

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.spec import Spec
 from hpctrain.errors import warn_user
 from hpctrain.models.compile_and_recompute import force_eager_mode

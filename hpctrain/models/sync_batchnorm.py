@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator

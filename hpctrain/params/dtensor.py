@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 

@@ -39,7 +39,7 @@ from torch import Tensor, nn
 from torch.utils import dlpack
 from torch.utils.hooks import RemovableHandle
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
 from hpctrain.params.autograd_gradients import AutogradGradients

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.compat.stored_state import read_params_and_buffers
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.params.complex_tensors import view_complex128_as_real

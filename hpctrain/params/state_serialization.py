@@ -18,7 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.params.dtensor import is_dtensor, local_shard
 from hpctrain.redaction import find_given_secrets, insert_secrets, split_off_secrets

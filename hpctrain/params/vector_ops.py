@@ -15,7 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 _CPU_BLOCK_SIZE = 1 << 20
 """Elements per block on a CPU; the sum of their squares has a relative error of 2e-5."""

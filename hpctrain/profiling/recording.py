@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch.profiler import ProfilerActivity, record_function
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.profiling.recording_limit import limit_recording
 from hpctrain.transport import profile_marks
 

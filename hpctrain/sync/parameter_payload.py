@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
 from hpctrain.params.complex_tensors import view_as_real_if_complex

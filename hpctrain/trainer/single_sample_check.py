@@ -17,8 +17,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from hpctrain import torch_compat
 from hpctrain.batch.config import BatchTable
-from hpctrain.compat import torch_compat
 from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples

@@ -41,7 +41,7 @@ def unique_gpu_id(index: int) -> str:
     """
     import torch
 
-    from hpctrain.compat.torch_compat import gpu_uuid_from_nvml
+    from hpctrain.torch_compat import gpu_uuid_from_nvml
 
     id_lists = map(_split_env_var, VISIBLE_DEVICES_ENVS)
     visible = [texts[index] for texts in id_lists if len(texts) > index]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 NO_TIMEOUT_S = 1e8
 """The timeout of a process group whose hangs are left to the watchdog."""

@@ -25,7 +25,7 @@ def wait_until_mpi_is_initialized(size: int) -> None:
     ):
         time.sleep(_MAX_WAIT_S)
         return
-    from hpctrain.compat.torch_compat import default_store
+    from hpctrain.torch_compat import default_store
 
     store = default_store()
     deadline_s = time.monotonic() + _MAX_WAIT_S

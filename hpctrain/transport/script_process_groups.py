@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import torch.distributed as dist
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 
 class ScriptProcessGroups:

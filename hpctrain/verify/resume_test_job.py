@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import optimizer as torch_optimizer
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import EXIT_STOPPED

@@ -15,7 +15,7 @@ def main(module: str) -> None:
     gc.disable()
     import torch
 
-    from hpctrain.compat import torch_compat
+    from hpctrain import torch_compat
 
     # Import Dynamo once here, or each forked replay would import it for its first optimizer. CUDA
     # builds skip this: the import may query the GPU driver, which must not happen before a fork or

@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.verify.training_trace import is_user_file
 
 OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "data"]

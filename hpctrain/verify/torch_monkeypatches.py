@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 import hpctrain
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex
 from hpctrain.verify.monkeypatch import monkeypatch
 from hpctrain.verify.trace_recorder import ScriptRecorder, UnsupportedScriptError

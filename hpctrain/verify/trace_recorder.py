@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import IterableDataset, Subset
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.checks.loss_reduction_checks import is_sum_over_batch
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS

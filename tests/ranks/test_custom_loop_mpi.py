@@ -9,7 +9,7 @@ import torch
 from contract.custom_loops import LOOPS, assert_matches_single_process
 
 from benchmarks.correctness.example_scripts import SCRIPTS, relative_weight_distance
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.exchange import Dense
 from tests.support.needs import needs_horovod
 

@@ -17,8 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
+from hpctrain import torch_compat
 from hpctrain.batch import Fixed
-from hpctrain.compat import torch_compat
 from hpctrain.custom_loop.ddp import setup
 from hpctrain.custom_loop.ddp.setup import list_nccl_groups
 from hpctrain.data.loading.sampler import GlobalBatchSampler

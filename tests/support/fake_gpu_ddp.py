@@ -19,7 +19,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.transport import gpu_assignment, nccl_reducer, tensor_collectives
 from tests.support.fake_gpu import FakeGpu, FakeGpuMode, OnGpu, collect_tensors, move, one_gpu
 from tests.support.fake_gpu_nccl import CollectiveStream, StandaloneGroup

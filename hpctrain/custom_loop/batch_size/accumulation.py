@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import Tensor
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.transport.failure_detection.thread_stacks import get_all_thread_stacks
 

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.method_patches import observe_method

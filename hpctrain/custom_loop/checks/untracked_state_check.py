@@ -18,7 +18,7 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.modules.module import register_module_buffer_registration_hook
 from torch.optim import lr_scheduler, swa_utils
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.checks.loop_source import is_assigned_on_demand
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.method_patches import observe_method

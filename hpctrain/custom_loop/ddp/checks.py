@@ -9,7 +9,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.config import topology_warnings
 from hpctrain.custom_loop.core.method_arguments import DdpMethods, list_ineffective_rules
 from hpctrain.custom_loop.ddp.comm_hook import has_foreign_comm_hook

@@ -25,7 +25,7 @@ from torch.distributed import GradBucket  # type: ignore[attr-defined] # public,
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.custom_loop.model.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks

@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.custom_loop.ddp import checks, lone_rank

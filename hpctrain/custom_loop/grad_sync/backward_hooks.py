@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.checks.loss_reduction_checks import detect_unsplittable_loss
 from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.custom_loop.core.watchdog import SyncPoint

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks
 from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.backward_hooks import (

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.compat.torch_compat import tensor_version
 from hpctrain.custom_loop.core.collectives import broadcast_optimizer_state, grad_as_dense_real
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
@@ -29,6 +28,7 @@ from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State
+from hpctrain.torch_compat import tensor_version
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator, TrafficCounter
 
 Counts = tuple[int, int]

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import allreduce_tensor, equal_on_all_ranks
 from hpctrain.errors import UsageError
 from hpctrain.params.checksum import combined_tensor_checksum

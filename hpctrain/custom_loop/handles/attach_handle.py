@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim import Optimizer
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import (
     allreduce_tensor,
     broadcast_object,

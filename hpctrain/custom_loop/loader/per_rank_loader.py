@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, Dataset, StackDataset, Subset, TensorDataset
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.loading.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 

@@ -16,7 +16,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.updates.hooks import UpdateHooks
 from hpctrain.custom_loop.updates.unapplied_check import UnappliedGradDetector
 from hpctrain.params import dtensor

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks, hash_tensors
 from hpctrain.custom_loop.replicas.backup import ReplicaBackup
 from hpctrain.errors import UsageError, warn_user

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor, nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.params import vector_ops
 
 

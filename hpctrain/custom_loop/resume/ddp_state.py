@@ -13,7 +13,7 @@ from torch import distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.errors import UsageError
 from hpctrain.state import strip_wrapper_prefixes
 

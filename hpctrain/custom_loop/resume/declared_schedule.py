@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 
 
 class DeclaredSchedule:

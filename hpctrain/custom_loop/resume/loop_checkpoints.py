@@ -8,8 +8,8 @@ from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
+from hpctrain import torch_compat
 from hpctrain.clock import ProgressSnapshot, TrainingProgress
-from hpctrain.compat import torch_compat
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.core.method_arguments import refuse_method_dictionaries
 from hpctrain.custom_loop.model.rng import LoopRngState

@@ -18,7 +18,7 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.data.loading.worker_signals import IgnoreStopSignals, start_shielded_workers

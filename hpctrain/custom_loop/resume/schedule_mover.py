@@ -8,7 +8,7 @@ from typing import Any
 from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR, ReduceLROnPlateau
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.resume.declared_schedule import DeclaredSchedule
 from hpctrain.custom_loop.resume.epoch_scale import MIN_RESOLUTION, EpochScale
 from hpctrain.custom_loop.resume.lambda_lengths import read_lambda_numbers

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.swa_utils import AveragedModel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 
 from torch import Tensor, nn
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.custom_loop.core.collectives import grad_as_dense_real
 from hpctrain.params.dtensor import local_shard
 

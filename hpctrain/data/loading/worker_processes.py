@@ -26,7 +26,7 @@ import numpy as np
 import torch.multiprocessing
 from torch.utils.data import Dataset
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.loading.worker_signals import STOP_SIGNALS, stop_signals_blocked
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds

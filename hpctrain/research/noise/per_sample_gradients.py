@@ -30,7 +30,7 @@ from torch import Tensor, nn
 from torch.func import functional_call, grad, vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from hpctrain.compat import torch_compat
+from hpctrain import torch_compat
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.errors import ConfigError
 from hpctrain.params.complex_tensors import view_as_real_if_complex

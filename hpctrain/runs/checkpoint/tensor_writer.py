@@ -21,7 +21,7 @@ try:
     from safetensors import TensorSpec
 except ImportError as error:
     # A training script bypasses the command line's check for outdated packages, so check here.
-    from hpctrain.compat.outdated_packages import describe_outdated_packages
+    from hpctrain.host.outdated_packages import describe_outdated_packages
 
     raise ImportError(describe_outdated_packages() or error.msg) from error
 

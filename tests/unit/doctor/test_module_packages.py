@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from hpctrain.compat.outdated_packages import describe_outdated_packages
+from hpctrain.host.outdated_packages import describe_outdated_packages
 from hpctrain.launch.install import horovod_build, mpi_detection
 from tests.conftest import outside_any_launch
 

@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from hpctrain.cli.profile_run import profile
-from hpctrain.compat.torch_compat import is_profiler_enabled
 from hpctrain.control import stop_request
 from hpctrain.custom_loop.core import watchdog
 from hpctrain.errors import BackendError, DataError, UsageError
@@ -23,6 +22,7 @@ from hpctrain.profiling.request import ProfileRequest, write_request
 from hpctrain.profiling.trace import read_trace
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.status import RunStatus
+from hpctrain.torch_compat import is_profiler_enabled
 from hpctrain.transport import profile_marks
 from hpctrain.transport.communicator import TrafficCounter
 from hpctrain.transport.communicator_base import time_communication

@@ -58,6 +58,7 @@ LAYERS = [
     "errors",
     "redaction",
     "compat",
+    "torch_compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 

@@ -27,6 +27,6 @@ def test_a_rank_waits_a_bounded_time_for_its_peers_to_initialize_mpi(
     monkeypatch.setattr(init_barrier, "time", clock)
     monkeypatch.setattr(dist, "is_initialized", lambda: group_size is not None)
     monkeypatch.setattr(dist, "get_world_size", lambda: group_size)
-    monkeypatch.setattr("hpctrain.compat.torch_compat.default_store", lambda: store)
+    monkeypatch.setattr("hpctrain.torch_compat.default_store", lambda: store)
     init_barrier.wait_until_mpi_is_initialized(2)
     assert clock.monotonic() == expected_s

@@ -21,9 +21,9 @@ from torch.nn.utils import prune
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, get_worker_info
 
-from hpctrain.compat import torch_compat as compat
+from hpctrain import torch_compat as compat
 
-PACKAGE = Path(compat.__file__).parents[1]
+PACKAGE = Path(compat.__file__).parent
 
 
 def current_frames():

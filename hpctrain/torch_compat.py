@@ -1,6 +1,6 @@
 """Wraps every private name of torch that hpctrain uses, so that a torch upgrade touches one file.
 
-tests/unit/compat/test_torch_compat.py checks the behavior behind each name, and fails if
+tests/unit/top_level/test_torch_compat.py checks the behavior behind each name, and fails if
 another module uses one. All functions are local. Private names of Lightning and Transformers stay
 in `callbacks/`, beside the checks of their versions.
 """
