@@ -21,8 +21,8 @@ INTRODUCTION = """# Python API reference
 The **public names** are those in `__all__` of `hpctrain`, `hpctrain.exchange`, `hpctrain.sync`,
 `hpctrain.batch`, `hpctrain.optimizer` and `hpctrain.regularize`, the exceptions in
 `hpctrain.errors`, the two callbacks, the handles and results that the functions return, and the
-classes named in [Adding a method](../development/add-a-method.md). A public name stays importable
-under every module path that it had in a release. All other names are internal and may change.
+classes named in [Adding a method](../development/add-a-method.md). All other names and module paths
+are internal and may change.
 
 For worked examples, see [training scripts](../guides/training-scripts.md) and
 [custom training loops](../guides/custom-training-loops.md).
