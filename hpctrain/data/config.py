@@ -275,8 +275,8 @@ class ItemSource(Source):
     for every seed.
     """
     split_in_memory: bool = False
-    """Split more than ten million samples as hpctrain did up to 0.7.0, which takes 17 bytes per
-    sample on every rank. Runs started with those releases keep this behavior automatically.
+    """Split more than ten million samples like fewer, by a permutation in memory. It takes 17 bytes
+    per sample on every rank, and holds out other samples. A resumed run keeps true.
     """
     _is_for_built_in_model: bool = PrivateAttr(default=False)
 
@@ -404,12 +404,10 @@ class ImageFolder(OnDisk, Images):
     """
     exif_orientation: bool = True
     """Turn each photo upright as its EXIF orientation says. With false, photos are read as in
-    torchvision's ImageFolder. Runs started with hpctrain up to 0.7.0 keep false automatically.
+    torchvision's ImageFolder. A resumed run keeps false.
     """
     every_folder: bool = False
-    """Treat every folder as a class and include hidden image files, as hpctrain 0.1.0 did. Runs
-    started with 0.1.0 keep this behavior automatically.
-    """
+    """Treat every folder as a class and include hidden image files. A resumed run keeps true."""
 
     def with_default_workers(self, processes: int) -> Source:
         return self if self.workers is not None else self.model_copy(update={"workers": processes})
@@ -475,13 +473,12 @@ class ArrayFiles(OnDisk, ItemSource):
     """Standard deviation of each target channel, for `standardize`; by default measured."""
     decode: bool = True
     """Apply the attributes scale_factor, add_offset, _Unsigned, _FillValue and missing_value. If
-    false, the stored numbers are used. Runs started before 0.8.0 keep using them automatically.
+    false, the stored numbers are used. A resumed run keeps false.
     """
     align: bool = True
     """Match files by their axes, coordinates and times, and take values outside a valid range and
     NetCDF's default fill value for gaps. A new run on other times or grids is refused. If false,
-    files are joined and paired as they are stored. Runs started before 0.9.0 keep false
-    automatically.
+    files are joined and paired as they are stored. A resumed run keeps false.
     """
     _levels_are_channels: bool = PrivateAttr(default=False)
     _trained_fields: dict[str, Any] | None = PrivateAttr(default=None)
@@ -633,8 +630,8 @@ class NamedColumns(Source):
     classes: list[str] = []
     """Class names in the order of the model's outputs; by default the target column's values."""
     codes_as_numbers: bool = False
-    """Read categories and classes such as 01 as numbers, and name them 1, as hpctrain did up to
-    0.4.0. Runs started with those releases keep this behavior automatically.
+    """Read categories and classes such as 01 as numbers, and name them 1, so that 01 and 1 are
+    the same. A resumed run keeps true.
     """
 
     @model_validator(mode="after")
