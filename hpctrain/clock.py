@@ -8,7 +8,6 @@ from typing import Protocol
 
 import torch
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.config_base import Train
 from hpctrain.state import Counter, Placed, State
 
@@ -59,10 +58,6 @@ class TrainingClock:
     total_samples: int
     """The run length that schedules use. Training ends there unless `total_steps` is set."""
     total_steps: int | None
-    legacy_total: int | None = None
-    """`total_samples` as if no epoch ended in a short batch."""
-    legacy_schedule: bool = False
-    """True if schedules use `legacy_total`, as a resumed run may require."""
     step: int = 0
     samples: int = 0
     local_step: int = 0
@@ -91,8 +86,7 @@ class TrainingClock:
             steps_per_epoch = math.ceil(samples_per_epoch / batch_global)
             epochs, extra_steps = divmod(train.steps, steps_per_epoch)
             samples = epochs * samples_per_epoch + extra_steps * batch_global
-            legacy_total = train.steps * batch_global
-            return cls(samples_per_epoch, samples, train.steps, legacy_total=legacy_total)
+            return cls(samples_per_epoch, samples, train.steps)
         if train.samples is not None:
             return cls(samples_per_epoch, train.samples, total_steps=None)
         if train.budget is not None:
@@ -160,11 +154,7 @@ class TrainingClock:
         If an asynchronous run resumes at another world size, every rank continues from the mean of
         the old ranks' steps. The sum of their samples is preserved.
         """
-        counters: dict[str, Counter] = {
-            "step": self.step,
-            "samples": self.samples,
-            "as_released": self.legacy_schedule,
-        }
+        counters: dict[str, Counter] = {"step": self.step, "samples": self.samples}
         if not self.asynchronous:
             return State(counters=counters)
         counts = [[self.local_step], [self.local_samples]]
@@ -179,9 +169,6 @@ class TrainingClock:
         """Restore the step and sample counters from a checkpoint."""
         self.step = int(state.counters["step"] or 0)
         self.samples = int(state.counters["samples"] or 0)
-        self.legacy_schedule = read_kept_settings(state.counters).assumes_full_batches
-        if self.legacy_schedule and self.legacy_total is not None:
-            self.total_samples = self.legacy_total
         self.local_step = self.step
         self.local_samples = 0
         self.samples_before = self.samples

@@ -31,13 +31,11 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 from hpctrain.batch.periodic_policy import PeriodicBatchPolicy
 from hpctrain.batch.policy import Decision, DecisionFacts, PolicyInputs
 from hpctrain.batch.scaling_efficiency import format_noise_interval, gradient_noise_log_fields
-from hpctrain.compat.kept_settings import read_kept_settings
-from hpctrain.compat.unlimited_batch_growth import UnlimitedGrowthRule
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.state import State
 
@@ -70,8 +68,6 @@ class DiversityRule:
     initial_batch: int
     """B0 of the run's first job. A script's `batch_global` changes with the world size."""
     delta: float
-    limits_growth: ClassVar[bool] = True
-    """Names this rule in a checkpoint."""
 
     def permit(self, b_s: float) -> int:
         """Return the largest batch size that this gradient diversity permits."""
@@ -96,7 +92,6 @@ class DiversityPolicy(PeriodicBatchPolicy):
     """
 
     _config: Diversity
-    _rule: DiversityRule | UnlimitedGrowthRule
 
     def __init__(self, config: Diversity) -> None:
         super().__init__(config)
@@ -121,13 +116,10 @@ class DiversityPolicy(PeriodicBatchPolicy):
         """Return the current and the initial batch size, for a checkpoint."""
         state = super().state()
         state.counters["initial"] = self._rule.initial_batch
-        state.counters["limits_growth"] = self._rule.limits_growth
         return state
 
     def load_state(self, state: State) -> None:
         """Restore the current and the initial batch size from a checkpoint."""
         super().load_state(state)
-        is_current = read_kept_settings(state.counters).limits_batch_growth
-        rule = DiversityRule if is_current else UnlimitedGrowthRule
         initial_batch = int(state.counters.get("initial") or self._rule.initial_batch)
-        self._rule = rule(initial_batch, self._config.delta)
+        self._rule = DiversityRule(initial_batch, self._config.delta)

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 
 from hpctrain.clock import TrainingProgress
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.control.activity_timer import ActivityTimer, begin_attempt_times
 from hpctrain.control.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
+from hpctrain.migrations.training_rules import TRAINING_RULES, has_earlier_rules
 from hpctrain.profiling.job_profiler import JobProfiler
 from hpctrain.runs.account.account_text import format_account
 from hpctrain.runs.account.run_account import read_account
@@ -48,8 +48,8 @@ from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.topology import Topology
 
-_RING_PART = "random"
-"""The checkpoint component that stores the mode of MPICH's ring all-reduce.
+_COMMON_PART = "random"
+"""The checkpoint component that stores `TRAINING_RULES` and the mode of MPICH's ring all-reduce.
 
 The RNG component is used because every kind of run has it.
 """
@@ -136,8 +136,8 @@ class RunManager:
 
     def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
         """Use the checkpoint's ring all-reduce mode until this run closes. Local."""
-        stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
-        saved_mode = read_kept_settings(stored.counters).ring_mode
+        stored = restore.load_checkpoint_scalars(checkpoint).get(_COMMON_PART, State())
+        saved_mode = str(stored.counters.get("ring", "never"))  # Open MPI saves no mode
         self._cleanup.callback(setattr, ring, "mode", ring.mode)  # restores the present mode
         if not ring.resume(saved_mode) and self._comm.rank == 0:
             warn_user(
@@ -209,7 +209,15 @@ class RunManager:
             return {}
         comm = self._comm
         folder = self.resume_checkpoint.path
-        return restore.load_checkpoint_states(folder, comm.rank, comm.size, parts, lazy, comm, kept)
+        saved = restore.load_checkpoint_states(
+            folder, comm.rank, comm.size, parts, lazy, comm, kept
+        )
+        if comm.rank == 0 and has_earlier_rules(saved):
+            warn_user(
+                "this run began with another version of hpctrain, and continues under today's "
+                "training rules"
+            )
+        return saved
 
     def preallocate_host_buffers(self, parts: dict[str, State]) -> None:
         """Allocate the memory for this rank's share of `parts`, so the first save stalls less.
@@ -346,10 +354,11 @@ class RunManager:
             compared: The components that hold the user's objects. Their tensors are stored only
                 once if a checksum shows that they are equal on all ranks.
         """
+        state = parts[_COMMON_PART]
+        counters = state.counters | TRAINING_RULES
         if self._ring:
-            state = parts[_RING_PART]
-            counters = state.counters | {"ring": self._ring.mode}
-            parts = parts | {_RING_PART: State(state.tensors, counters)}
+            counters["ring"] = self._ring.mode
+        parts = parts | {_COMMON_PART: State(state.tensors, counters)}
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
         else:

@@ -10,7 +10,7 @@ quantized all-reduce therefore cuts a small gradient only into thirds. Top-k kee
 since sending the messages of such a bucket also takes about 2 to 4 ms at 1 Gbit/s.
 
 Buckets determine the rounding of sums and the elements that top-k selects. A checkpoint therefore
-stores the inputs of this rule and its version, and a change of the rule needs a new version.
+stores the inputs of this rule.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from typing import Literal
 
 from torch import Tensor
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.state import Counter, State
 
 Method = Literal["dense", "quantized", "topk"]
@@ -39,8 +38,7 @@ _LINK_BYTES_PER_RANK = 2 * _MIB
 """The bytes that a TCP link can buffer. CPUs gain nothing from larger buckets."""
 _RANKS_KEY = "bucket_ranks"
 _GPU_KEY = "buckets_on_gpu"
-_VERSION_KEY = "bucket_version"
-_KEYS = _RANKS_KEY, _GPU_KEY, _VERSION_KEY
+_KEYS = _RANKS_KEY, _GPU_KEY
 
 
 @dataclass(frozen=True)
@@ -50,15 +48,9 @@ class BucketSizing:
     They are equal on all ranks, and a resumed run takes them from its checkpoint.
     """
 
-    ranks: int | None
-    """The number of ranks in the largest replica; None selects the base sizes for any model."""
+    ranks: int
+    """The number of ranks in the largest replica."""
     on_gpu: bool
-    version: int = 3
-    """Version 1 cuts a small gradient into eighths for every method."""
-    allows_topk_leaders: bool = True
-    """True if top-k may route its messages through the groups of nodes in `topology.groups`."""
-    unset_bucket_mib: float | None = None
-    """A value of `bucket_mib` that the dense all-reduce of the exchange "auto" takes for unset."""
 
     @classmethod
     def for_replicas(cls, replica_of_rank: Sequence[int], gradient_P: Tensor) -> BucketSizing:
@@ -76,8 +68,6 @@ class BucketSizing:
             base = 25 * _MIB
         else:
             base = 4 * _MIB
-        if self.ranks is None:
-            return base
         # The module's docstring gives the reasons for eighths, 24ths and thirds.
         for_small_model = min(gradient_P.nbytes // 8, base)
         for_large_model = gradient_P.nbytes // 24
@@ -85,7 +75,7 @@ class BucketSizing:
         if not self.on_gpu:
             for_large_model = min(for_large_model, self.ranks * _LINK_BYTES_PER_RANK)
             smallest = _MIN_DENSE_BYTES if method == "dense" else _MIN_BYTES
-            if self.version > 1 and method != "dense":
+            if method != "dense":
                 for_small_model = base if method == "topk" else min(gradient_P.nbytes // 3, base)
         for_ranks = self.ranks * _MIN_BYTES_PER_RANK
         return min(max(smallest, for_small_model, for_large_model, for_ranks), _MAX_BYTES)
@@ -96,23 +86,13 @@ class BucketSizing:
 
     def add_to(self, state: State) -> State:
         """Return an exchange's checkpoint state with this sizing among its counters."""
-        if self.ranks is None:
-            return state
         counters: dict[str, Counter] = {_RANKS_KEY: self.ranks, _GPU_KEY: self.on_gpu}
-        if self.version > 1:
-            counters[_VERSION_KEY] = self.version
         return State(state.tensors, state.counters | counters)
 
     def resumed_from(self, state: State) -> BucketSizing:
-        """Return the sizing of the run that saved this state of its exchange."""
-        kept = read_kept_settings(state.counters)
-        return BucketSizing(
-            ranks=kept.bucket_ranks,
-            on_gpu=bool(state.counters.get(_GPU_KEY, self.on_gpu)),
-            version=kept.bucket_version,
-            allows_topk_leaders=kept.allows_topk_leaders,
-            unset_bucket_mib=kept.unset_bucket_mib,
-        )
+        """Return the sizing that this state of an exchange holds, or else this one."""
+        ranks = int(state.counters.get(_RANKS_KEY) or self.ranks)
+        return BucketSizing(ranks, on_gpu=bool(state.counters.get(_GPU_KEY, self.on_gpu)))
 
 
 def without_bucket_sizing(state: State) -> State:

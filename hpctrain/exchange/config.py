@@ -725,10 +725,7 @@ class Auto(TopkSettings):
         That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
         """
         if context.optimiser and self.uses_dense_allreduce(context.optimiser):
-            dense = self._to_dense_config(context.optimiser.kind)
-            if self.bucket_mib and self.bucket_mib == context.bucket_sizing.unset_bucket_mib:
-                dense = dense.model_copy(update={"bucket_mib": None})
-            return dense.build(context)
+            return self._to_dense_config(context.optimiser.kind).build(context)
         from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
         return TopkExchange(self, context)

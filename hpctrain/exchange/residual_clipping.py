@@ -19,7 +19,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.exchange.base import Exchange, has_residual
 from hpctrain.exchange.dense_allreduce import DenseExchange, has_gpu_residual
 from hpctrain.state import Placed, State
@@ -33,8 +32,7 @@ _SAMPLE_RUNS = 4096
 _RUN_LENGTH = 8
 """The gradient sample consists of about this many runs of this many adjacent elements."""
 _USUAL_KEY = "usual_clip_factor"
-_ENABLED_KEY = "scales_residual"
-"""The names of a tensor and a counter in the exchange's state."""
+"""The name of a tensor in the exchange's state."""
 
 
 class ResidualClipping:
@@ -116,12 +114,10 @@ class ResidualClipping:
             return state
         usual = torch.tensor([float(self._usual_factor)], dtype=torch.float64, device="cpu")
         tensors = state.tensors | {_USUAL_KEY: Placed(usual, "per_rank", "reset")}
-        return State(tensors, state.counters | {_ENABLED_KEY: True})
+        return State(tensors, state.counters)
 
     def load_state(self, state: State) -> None:
         """Restore the gradient compressor's state and the typical clipping factor on a resume.
-
-        A run that began without the scaling resumes without it, to stay bitwise identical.
 
         Raises:
             ConfigError: the state is of another exchange.
@@ -131,8 +127,6 @@ class ResidualClipping:
         self.exchange.load_state(State(tensors, state.counters))
         self._usual_factor = 1.0 if usual is None else float(usual.tensor)
         self._factor = None
-        if _state_has_residual(state) and not read_kept_settings(state.counters).scales_residual:
-            self.enabled = False
 
 
 class CustomLoopResidualClipping(ResidualClipping):
@@ -146,8 +140,7 @@ class CustomLoopResidualClipping(ResidualClipping):
 
     def record_unclipped_norm(self, gradient_N: Tensor, loss_scale: float | Tensor) -> None:
         """Record the norm of the averaged gradient, or of a part of it, before it is clipped."""
-        if self.enabled:
-            self._unclipped_norm = _sampled_gradient_norm(gradient_N) / loss_scale
+        self._unclipped_norm = _sampled_gradient_norm(gradient_N) / loss_scale
 
     @torch.no_grad()
     def infer_clipping_factor(self, gradient_N: Tensor, optimizer: Any) -> None:
@@ -172,10 +165,6 @@ class CustomLoopResidualClipping(ResidualClipping):
         """Point to the new gradient communication object, rebuilt after parameters were added."""
         self.exchange = exchange
         self._unclipped_norm = None
-
-
-def _state_has_residual(state: State) -> bool:
-    return any(placed.pieces for placed in state.tensors.values())
 
 
 def _sampled_gradient_norm(gradient_P: Tensor) -> Tensor:

@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compat.stored_state import drop_ignored_buffers
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
@@ -223,10 +222,7 @@ class RuleChain:
         parts = {}
         for named in self._rules:
             part = named.rule.state()
-            members = named.rule.members
-            part.counters["layout"] = members.layout
-            if members.shards is not members.inside:  # FSDP shards the model
-                part.counters["sums_over_shards"] = True
+            part.counters["layout"] = named.rule.members.layout
             # A resumed run logs the last round's metrics until its next round.
             part.counters[_ROUND_METRICS_KEY] = json.dumps(named.rule.metrics_to_log())
             parts[named.name] = part
@@ -243,8 +239,6 @@ class RuleChain:
         for named in self._rules:
             rule = named.rule
             saved = state.below(named.name)
-            if saved.counters and not read_kept_settings(saved.counters).sums_over_shards:
-                rule.members.shards = rule.members.inside
 
             # Restore the metrics only if the replicas are unchanged, because values such as the
             # leader's index refer to the saved replicas.

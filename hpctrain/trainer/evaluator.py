@@ -12,7 +12,6 @@ import numpy as np
 import torch
 
 from hpctrain.clock import IntervalTrigger
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.eval_loader import iter_eval_batches
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.loading.sampler import eval_batch_indices
@@ -46,7 +45,6 @@ class Evaluator:
         self._variable_errors = VariableErrors.create(ctx)
         self.results: dict[str, float] = {}
         """The metrics of the last evaluation."""
-        self._is_seeded = True
         self._has_reported_unreadable = False
 
     def is_validation_due(self) -> bool:
@@ -154,9 +152,6 @@ class Evaluator:
     @contextmanager
     def _use_validation_seed(self) -> Iterator[None]:
         """Give every validation the same random numbers, and keep them apart from training's."""
-        if not self._is_seeded:
-            yield
-            return
         with preserve_generators():
             self._ctx.rng.seed_for_validation()
             yield
@@ -167,7 +162,7 @@ class Evaluator:
         The counters of early stopping are included. Local.
         """
         fired = {"by_epochs": self._by_epochs.fired, "by_steps": self._by_steps.fired}
-        return {**fired, "seeds_validation": self._is_seeded, **self.early_stopping.state_dict()}
+        return {**fired, **self.early_stopping.state_dict()}
 
     def load_schedule_state(self, counters: Mapping[str, Counter]) -> None:
         """Restore from a checkpoint the counters that decide when the next validation is due.
@@ -179,7 +174,6 @@ class Evaluator:
         )
         self._by_steps.restore_from_checkpoint(int(counters["by_steps"] or 0), self._ctx.clock.step)
         self.early_stopping.load_state_dict(counters)
-        self._is_seeded = read_kept_settings(counters).seeds_validation
 
 
 def compute_validation_metrics(

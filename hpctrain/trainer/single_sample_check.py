@@ -19,7 +19,6 @@ from torch import nn
 
 from hpctrain import torch_compat
 from hpctrain.batch.config import BatchTable
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.errors import ConfigError
@@ -81,20 +80,17 @@ class SingleSampleCheck:
         `stored` has the scalars of a resumed checkpoint.
         """
         counters = None if stored is None else stored.get("order", State()).counters
-        kept = None if counters is None else read_kept_settings(counters)
-        infers = kept is None or kept.infers_single_samples
         self._flat.train()
         layers = list_batchnorm_layers(self._flat.module)
         at_risk = [layer for layer in layers if layer.training or layer.running_mean is None]
-        if at_risk and infers:
+        if at_risk:
             share = batch.batch_global // ranks
             has_room = min(share, batch.micro_for(ranks) or share) >= _LARGEST_AVOIDING_PASS
             sampler.never_single = has_room or self._may_fail(at_risk)
-        elif at_risk:
-            sampler.never_single = self._fails(training=True)
 
         # A resumed batch may have outgrown `batch_global`, which has passed the check already.
-        may_have_grown = batch.adaptive and kept is not None and not kept.takes_single_samples
+        has_passed = counters is not None and not counters.get("takes_single_samples")
+        may_have_grown = batch.adaptive and has_passed
         try:
             _check_micro_batch(sampler, batch)
             if not may_have_grown:
@@ -102,8 +98,7 @@ class SingleSampleCheck:
         except ConfigError as error:
             self._obstacle = error
             sampler.never_single = False
-        if infers:
-            self.counters = {"takes_single_samples": self._obstacle is not None}
+        self.counters = {"takes_single_samples": self._obstacle is not None}
 
         # A resumed run keeps its batches, also on another number of ranks.
         if counters is not None:

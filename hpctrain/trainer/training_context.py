@@ -104,10 +104,12 @@ class TrainingContext:
         self.device = flat.params_P.device
         checkpoint = run_manager.resume_checkpoint
         stored = load_checkpoint_scalars(checkpoint.path) if checkpoint else None
-        node_defaults = self._restore_or_make_choices(stored)
+        scopes = RankGroupResolver(comm, config.topology.groups)
+        self._bucket_sizing = self._choose_bucket_sizing(scopes, stored)
+        node_defaults = self._prepare_node_defaults(stored)
         self.exchange_connections = ExitStack()
         with warn_on_numba_fallback(comm):
-            scopes, sizing = self._scopes["exchange"], self._bucket_sizing
+            sizing = self._bucket_sizing
             self.replicas, self.exchange, self.optimizer = build_exchange_and_optimizer(
                 config, comm, flat, scopes, sizing, self.exchange_connections, node_defaults
             )
@@ -123,7 +125,7 @@ class TrainingContext:
             self.collectives = CollectivesPool(comm, self.device, allows_nccl=allows_nccl)
             self.sync_rules = build_sync_rules(
                 config.sync,
-                self._scopes["sync"],
+                scopes,
                 self.replicas,
                 comm,
                 self.collectives,
@@ -243,8 +245,6 @@ class TrainingContext:
             states[name] = self.replicas.mark_state_per_replica(states[name])
         states["exchange"] = self._bucket_sizing.add_to(states["exchange"])
         states["order"].counters |= self.single_samples.counters | self.batchnorm_sync.counters
-        for name, scopes in self._scopes.items():
-            states[name].counters |= scopes.counters
         return states
 
     def load_state_dict(self, states: dict[str, State]) -> None:
@@ -257,7 +257,7 @@ class TrainingContext:
         for name, component in self._checkpointed_components().items():
             component.load_state(states[name])
         clock = self.clock
-        if clock.total_steps is not None and not (clock.legacy_schedule or clock.asynchronous):
+        if clock.total_steps is not None and not clock.asynchronous:
             # The remaining steps may have another batch size than the earlier ones.
             steps_left = max(clock.total_steps - clock.step, 0)
             samples_left = self.loader.samples_in_next_steps(
@@ -282,12 +282,6 @@ class TrainingContext:
             "random": self.rng,
         }
 
-    def _restore_or_make_choices(self, stored: dict[str, State] | None) -> NodeDefaults:
-        """Choose what a run keeps from its start, and return top-k's part of that."""
-        scopes = RankGroupResolver(self.comm, self.config.topology.groups)
-        self._choose_buckets_and_groups(scopes, stored)
-        return self._prepare_node_defaults(stored)
-
     def _prepare_node_defaults(self, stored: dict[str, State] | None) -> NodeDefaults:
         """Return top-k's choice of a resumed run, or tell it the length of a new one."""
         defaults = NodeDefaults()
@@ -301,17 +295,13 @@ class TrainingContext:
         defaults.fit_to_run(samples / batch, warmup / batch)
         return defaults
 
-    def _choose_buckets_and_groups(
+    def _choose_bucket_sizing(
         self, scopes: RankGroupResolver, stored: dict[str, State] | None
-    ) -> None:
-        """Size the buckets and form the groups for these ranks, or as the resumed run did."""
+    ) -> BucketSizing:
+        """Size the buckets for these ranks, or as the resumed run did."""
         replica_of_rank = scopes(self.config.exchange.scope)
-        self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
-        self._scopes = {"exchange": scopes, "sync": scopes}
-        if stored is not None:
-            self._bucket_sizing = self._bucket_sizing.resumed_from(stored.get("exchange", State()))
-            for name in self._scopes.keys() & stored.keys():
-                self._scopes[name] = scopes.resumed_from(stored[name].counters)
+        sizing = BucketSizing.for_replicas(replica_of_rank, self.flat.grads_P)
+        return sizing if stored is None else sizing.resumed_from(stored.get("exchange", State()))
 
     def _bind_rule_context(self) -> partial[RuleContext]:
         """Return `RuleContext` with the arguments bound that all sync rules of this run share."""

@@ -13,7 +13,6 @@ its last part is this rank's node, the ranks of a node agree, and no two nodes s
 
 from __future__ import annotations
 
-import copy
 import math
 import os
 import re
@@ -23,7 +22,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.errors import UsageError
 from hpctrain.transport.numa import current_numa_domain, group_ranks_by_numa
 from hpctrain.transport.topology import Topology, labels_to_dense_ids
@@ -47,9 +45,6 @@ MIN_GROUP_NODES = 4
 With top-k, a group's nodes share one extra residual, so each holds at most about a quarter of it.
 """
 GROUPS_CHECKSUM_KEY = "groups_checksum"
-_MERGES_KEY = "merges_groups"
-_TOPK_ONLY_KEY = "gives"
-"""A counter that only top-k saves, which thus identifies its checkpoints."""
 
 
 @dataclass(frozen=True)
@@ -380,30 +375,6 @@ class RankGroupResolver:
     def __call__(self, scope: str) -> tuple[int, ...]:
         """Return each rank's group number; see `HardwareHierarchy.group_id_per_rank`. Local."""
         return self._hierarchy.group_id_per_rank(scope, self.groups)
-
-    @property
-    def counters(self) -> dict[str, bool]:
-        """The entries that a training method saves in its checkpoint, and `resumed_from` reads."""
-        return {_MERGES_KEY: True} if self.groups == "auto" else {}
-
-    def resumed_from(self, counters: Mapping[str, object]) -> RankGroupResolver:
-        """Return the resolver for a run that resumes with these counters: usually this one. Local.
-
-        A run that began without the merging of small switches keeps its unmerged groups. The
-        exception is a top-k run that has moved to other switches: only top-k's checkpoints reveal
-        such a move, and only top-k saves memory by merging.
-        """
-        merges = read_kept_settings(counters).merges_groups
-        if self.groups != "auto" or merges or not self._hierarchy.knows_switches:
-            return self
-        switches = self("switch")
-        is_topk = _TOPK_ONLY_KEY in counters
-        has_moved = is_topk and counters.get(GROUPS_CHECKSUM_KEY) != checksum_groups(switches)
-        if has_moved or switches == self("group"):
-            return self
-        unmerged = copy.copy(self)
-        unmerged.groups = "switch"
-        return unmerged
 
     def describe_source(self) -> str:
         """Say for the log where the groups of the scope "group" come from. Local."""

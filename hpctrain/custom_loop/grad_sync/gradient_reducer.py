@@ -276,7 +276,7 @@ class GradientReducer(LoopExchange):
             self._other_has_stepped = True
             self.manual_updates = False
             return
-        if self.clipping and self.clipping.enabled:
+        if self.clipping:
             with torch.no_grad():
                 # The loop may have replaced `.grad` with clipped copies.
                 for parameter in self.flat.parameters:

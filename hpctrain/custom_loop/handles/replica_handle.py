@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.custom_loop.core.watchdog import SYNC_ROUND_PHASE, SyncPoint
 from hpctrain.custom_loop.handles.base_loop_handle import LoopHandle
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
@@ -103,13 +102,11 @@ class ReplicaHandle(LoopHandle):
         losses = Placed(torch.tensor(values, dtype=torch.float64, device="cpu"), "per_rank", "mean")
         steps = Placed(self._counter.history(), "per_rank", "reset")
         return State(
-            {"losses": losses, "optimizer_steps": steps},
-            {"is_averaged": self._is_averaged, "all_optimizers": self._counter.includes_others},
+            {"losses": losses, "optimizer_steps": steps}, {"is_averaged": self._is_averaged}
         )
 
     def load_state(self, state: State) -> None:
         """Restore the result of `state`. Local."""
-        self._counter.includes_others = read_kept_settings(state.counters).counts_all_optimizers
         self._is_averaged = bool(state.counters.get("is_averaged"))
         if losses := state.tensors.get("losses"):
             new, n_new, latest, n_latest = losses.tensor.tolist()

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
@@ -157,9 +156,6 @@ class LoopExchange:
         """Scales the exchange's residual after a clipped outlier; None without a residual."""
         self._unread_check: tuple[AsyncHostCopy, set[int]] | None = None
         """The GPU's flag that the last sum was finite, and the positions of its gradients."""
-        self._finds_tables = True
-        self._finds_rare_inputs = True
-        """False if the run began without that part of the rule for Adam."""
         self._may_use_adam_rule = not config.exact
         """Whether top-k may correct Adam's momentum for the gradient entries that it delays.
 
@@ -210,7 +206,7 @@ class LoopExchange:
             self._node_defaults.fit_to_run(float(longest[0]))
 
     def restore_buckets(self, saved: State) -> None:
-        """Restore the checkpoint's buckets, groups and wire format. Collective.
+        """Restore the checkpoint's buckets and wire format. Collective.
 
         Call it before the residual is loaded.
 
@@ -219,19 +215,13 @@ class LoopExchange:
         before = self._bucket_sizing
         assert before is not None
         self._bucket_sizing = before.resumed_from(saved)
-        kept = read_kept_settings(saved.counters)
-        changes_routing = kept.allows_topk_leaders != before.allows_topk_leaders
-        groups_may_change = self._has_custom_groups and changes_routing
-        scopes = self._scopes.resumed_from(saved.counters) if self._scopes else None
-        regroups = groups_may_change or scopes is not self._scopes
-        self._scopes = scopes
         built_config = self._effective_config
-        self._is_bfloat16_model = kept.is_bfloat16_model
+        self._is_bfloat16_model = _BFLOAT16_KEY in saved.counters
         changes_format = self._effective_config != built_config
         resizes = self._bucket_sizing.may_differ_from(before, self.flat.grads_P)
-        if regroups or changes_format or resizes:
+        if changes_format or resizes:
             self.exchange.close()
-            self._build_exchange(self.flat, **self._build_options, prints=regroups)
+            self._build_exchange(self.flat, **self._build_options, prints=False)
 
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
         """Map a parameter of the flat vector to the matching parameter of the script's model."""
@@ -294,8 +284,6 @@ class LoopExchange:
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self.exchange.adam_rule is not None
-            if rule := self.exchange.adam_rule:
-                rule.keep_table_finder(self._finds_tables, self._finds_rare_inputs)
             self._checks_momentum = self._is_first_rank
             self._prints_at_update = self._is_first_rank and bool(self._node_defaults.chosen)
             decay = describe_coupled_decay(self.exchange, self._update_hooks.given)
@@ -456,8 +444,6 @@ class LoopExchange:
         snapshot = self.clipping.state() if self.clipping else self.exchange.committed_state()
         assert self._bucket_sizing is not None
         state = self._bucket_sizing.add_to(self._rollback.without_unapplied(snapshot))
-        if self._scopes:
-            state.counters |= self._scopes.counters
         if self._is_bfloat16_model:
             state.counters |= {_BFLOAT16_KEY: True}
         return State(state.tensors, state.counters | {_LOSS_SCALE_KEY: self._residual_scale})
@@ -473,7 +459,4 @@ class LoopExchange:
         residual_owner.load_state(without_bucket_sizing(state))
         self._may_use_adam_rule = self.exchange.adam_rule is not None
         self._prints_at_update |= self._is_first_rank and bool(self._node_defaults.chosen)
-        kept = read_kept_settings(state.counters)
-        self._finds_tables = kept.finds_tables
-        self._finds_rare_inputs = kept.finds_rare_inputs
         self._residual_scale = float(state.counters.get(_LOSS_SCALE_KEY) or self._residual_scale)

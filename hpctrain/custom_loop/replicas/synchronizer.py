@@ -33,7 +33,6 @@ from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.sync import Average, RuleTable
 from hpctrain.sync.replica_layout import ReplicaLayout
 from hpctrain.sync.rule import RuleContext, TrainingStepInfo
-from hpctrain.sync.rule_chain import RuleChain
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.sync.weight_watcher import WeightWatcher
 from hpctrain.transport.communicator import Communicator
@@ -93,9 +92,8 @@ class ReplicaSynchronizer:
             optimizer_groups=lambda: optimizer.param_groups,
         )
         self.collectives = pool = pool or CollectivesPool(comm, flat.device)
-
-        def build_rules(scopes: RankGroupResolver) -> RuleChain:
-            chain = build_sync_rules(
+        with warn_on_numba_fallback(comm):
+            self.rules = build_sync_rules(
                 rules,
                 scopes,
                 replicas,
@@ -107,14 +105,8 @@ class ReplicaSynchronizer:
                 make_probe=None,
                 shard_comm=shard_comm,
             )
-            chain.after_outermost_round = self._rates.compare
-            chain.borrow_parameters = flat.borrow_parameters
-            return chain
-
-        self._build_rules = build_rules
-        self._scopes = scopes
-        with warn_on_numba_fallback(comm):
-            self.rules = build_rules(scopes)
+        self.rules.after_outermost_round = self._rates.compare
+        self.rules.borrow_parameters = flat.borrow_parameters
         for member in multi_optimizer.unwrap_optimizers(optimizer):
             self.rules.guard.add_optimizer(member)
         self._warn_of_settings(rules, replicas)
@@ -251,7 +243,6 @@ class ReplicaSynchronizer:
         self.rules.finish_pending()
         state = self.rules.state()
         state.counters["own_loop.step"] = self.step
-        state.counters |= self._scopes.counters
         watched = self.rules.watcher.state() if self.rules.watcher else State()
         own = State.nested({"own_loop.lr": self._rates.state(), "own_loop.weights": watched})
         return State(state.tensors | own.tensors, state.counters | own.counters)
@@ -265,13 +256,6 @@ class ReplicaSynchronizer:
             if self.step == 0:
                 self._initial_checksums = self._checksum_weights()
         with torch.no_grad(), self._flat.borrow_parameters():
-            scopes = self._scopes.resumed_from(state.counters)
-            if scopes is not self._scopes:  # the rules were built before the run folder was known
-                rules = self._build_rules(scopes)
-                rules.guard = self.rules.guard
-                rules.watcher = self.rules.watcher
-                self.rules = rules
-                self._scopes = scopes
             if not state.tensors and any(map(is_dtensor, self._positions)):
                 state = self._restart_sharded_rules(state)
             self.rules.load_state(state)

@@ -36,7 +36,6 @@ from zlib import crc32
 import numpy as np
 import torch
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.data.loading.index_permutation import IndexPermutation
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
 from hpctrain.errors import ConfigError
@@ -435,7 +434,7 @@ class GlobalBatchSampler:
         for name, current in self._settings_to_match_on_resume().items():
             if saved[name] != current:
                 raise ConfigError(_format_resume_mismatch(name, saved[name], current))
-        self._computes_order = read_kept_settings(saved).computes_order
+        self._computes_order = "computes_order" in saved  # the cursor is a place in that order
         self.position = SamplerPosition(int(saved["epoch"] or 0), int(saved["cursor"] or 0))
         if "own" in state.tensors:  # asynchronous ranks have each saved their own position
             self.position = SamplerPosition(*state.tensors["own"].tensor.tolist())

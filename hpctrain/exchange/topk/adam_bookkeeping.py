@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import torch
 from torch import Tensor
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.params.flat import FlatModel
-from hpctrain.state import Counter, Placed, State
+from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -45,6 +44,8 @@ class AdamBookkeeping:
         self._comm = comm
         self._snapshot: _Snapshot | None = None
         self._dense_steps = 0
+        self._lacks_tables = False
+        """True from loading a checkpoint without the lookup tables until they are found."""
 
     def enable(self, config: TopkSettings, positions: Collection[int]) -> str:
         """Create the rule, given the parameters whose first moment in Adam can be reached.
@@ -84,7 +85,7 @@ class AdamBookkeeping:
         self, step: int, positions: Sequence[int], borrowed: Mapping[int, Tensor]
     ) -> None:
         """Show complete gradients to the search for lookup tables, in the steps that it needs."""
-        if step in OBSERVED_STEPS and self.rule and self.rule.table_finder:
+        if self.rule and self._seeks_tables(step):
             self.rule.table_finder.observe(positions, borrowed)
 
     def record_step(
@@ -100,8 +101,9 @@ class AdamBookkeeping:
         rule = self.rule
         if rule is None:
             return
-        if step in OBSERVED_STEPS and rule.table_finder:
+        if self._seeks_tables(step):
             rule.tables = rule.table_finder.find(self._comm, rule.tables)
+            self._lacks_tables = False
         if densities:
             sparse_steps = max(step - self._dense_steps, 0)
             rule.record_sum(read_sum, densities, sparse_steps, accumulates=self._accumulates(step))
@@ -132,20 +134,17 @@ class AdamBookkeeping:
         if self.rule is None:
             return State()
         source = self._snapshot or self.rule
-        counters: dict[str, Counter] = {"rule": "adam"}
         tensors = {}
-        if self.rule.table_finder:
-            counters["finds_tables"] = True
-            counters["finds_rare_inputs"] = self.rule.table_finder.finds_rare_inputs
+        if not self._lacks_tables:
             # A tensor, because FSDP shards and replicas may find different tables.
             kinds = [source.tables.get(position, 0) for position in range(len(self._flat.names))]
             tensors["is_table"] = Placed(torch.tensor(kinds, dtype=torch.float32))
         tensors["mean_squares"] = Placed(source.squares_F)
-        return State(tensors, counters)
+        return State(tensors, {"rule": "adam"})
 
     def keep_rule_of(self, state: State) -> None:
-        """Turn the rule off if a checkpoint's run began without it."""
-        if not read_kept_settings(state.counters).uses_adam_rule:
+        """Turn the rule off if the run has done without it, as when Adam lacked a parameter."""
+        if state.counters.get("rule") != "adam":
             self.rule = None
 
     def load_state(self, state: State) -> None:
@@ -153,8 +152,7 @@ class AdamBookkeeping:
         rule = self.rule
         if rule is None:
             return
-        kept = read_kept_settings(state.counters)
-        rule.keep_table_finder(kept.finds_tables, kept.finds_rare_inputs)
+        self._lacks_tables = "is_table" not in state.tensors
         if is_table := state.tensors.get("is_table"):
             kinds = enumerate(is_table.tensor.int().tolist())
             rule.tables = {position: kind for position, kind in kinds if kind}
@@ -165,6 +163,9 @@ class AdamBookkeeping:
         if saved and saved.shape == squares_F.shape:
             squares_F.copy_(saved.tensor)
         rule.set_squares(squares_F)
+
+    def _seeks_tables(self, step: int) -> bool:
+        return step in OBSERVED_STEPS or self._lacks_tables
 
     def _accumulates(self, step: int) -> bool:
         """Return True if a custom loop has already exchanged a gradient in this optimizer step."""

@@ -25,7 +25,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat.zero_row_finder import ZeroRowFinder
 from hpctrain.compress.kernel_threads import map_over_items
 from hpctrain.compress.topk.error_feedback_gpu import numpy_to_device
 from hpctrain.compress.topk.selection_weights import SelectionWeights
@@ -90,7 +89,7 @@ class AdamRule:
             a rollback needs only the old one.
         tables: `ROWS` or `COLUMNS` by the position of each lookup table. They take effect with the
             next `set_squares`.
-        table_finder: None if the run treats tables like other matrices.
+        table_finder: Finds the lookup tables in the gradients.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
         density: The fraction of the elements that a node sends, after any warm-up.
         is_portable: True if the weights must be bitwise identical on all CPUs, because messages are
@@ -120,16 +119,9 @@ class AdamRule:
         self._row_factors = {i: self._factors_F[m.rows] for i, m in self._matrices.items()}
         self._received: dict[int, _Received] = {}
         self.tables: Mapping[int, int] = {}
-        self.table_finder: LookupTableFinder | None = LookupTableFinder(flat, positions)
+        self.table_finder = LookupTableFinder(flat, positions)
         self.loss_scale = 1.0
         self.set_squares(torch.zeros_like(self._factors_F))
-
-    def keep_table_finder(self, finds_tables: bool, finds_rare_inputs: bool) -> None:
-        """Find lookup tables as the release did with which a resumed run began."""
-        if not finds_tables:
-            self.table_finder = None
-        elif self.table_finder and not finds_rare_inputs:
-            self.table_finder = ZeroRowFinder(self.table_finder.flat, self.table_finder.positions)
 
     def weights(self, start: int, stop: int) -> SelectionWeights:
         """Return the selection's weights for the elements [start, stop) of the flat vector."""

@@ -46,7 +46,7 @@ class GroupRouting:
         if scopes is None or scopes.groups == "node" or config.scope == "group":
             return
         try:
-            _check_leaders_apply(config, context)
+            _check_leaders_apply(config)
             group_of_rank = labels_to_dense_ids(scopes("group"))
         except UsageError as error:
             self.note = f"flat: {error}"
@@ -88,10 +88,8 @@ class GroupRouting:
             )
 
 
-def _check_leaders_apply(config: TopkSettings, context: ExchangeContext) -> None:
+def _check_leaders_apply(config: TopkSettings) -> None:
     """Raise `UsageError` with the reason if this exchange can have no slice leaders."""
-    if not context.bucket_sizing.allows_topk_leaders:
-        raise UsageError("this run began before top-k had slice leaders")
     if config.algorithm not in ("auto", "gather", "owner"):
         raise UsageError(f'algorithm = "{config.algorithm}" has no slice leaders')
     if not config.feedback:

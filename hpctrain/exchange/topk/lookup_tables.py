@@ -34,12 +34,8 @@ _CLEAR_DIFFERENCE = 1e-2
 class LookupTableFinder:
     """Looks for untouched rows and columns in the gradients of the parameters `positions`."""
 
-    finds_rare_inputs = True
-    """Names this finder in a checkpoint."""
-
     def __init__(self, flat: FlatModel, positions: Sequence[int]) -> None:
-        self.positions = positions
-        self.flat = flat
+        self._flat = flat
         # The zero rows of a linear layer belong to inactive units.
         layers = (module for module in flat.module.modules() if isinstance(module, nn.Linear))
         linear = {parameter for layer in layers for parameter in layer.parameters()}
@@ -63,16 +59,16 @@ class LookupTableFinder:
                 continue
             gradient_N = borrowed.get(position)
             if gradient_N is None:
-                region = self.flat.slices[position]
-                ((_, gradient_N),) = self.flat.gradient_parts(region.start, region.stop)
-            gradient_RC = gradient_N.view(self.flat.shapes[position][0], -1)
+                region = self._flat.slices[position]
+                ((_, gradient_N),) = self._flat.gradient_parts(region.start, region.stop)
+            gradient_RC = gradient_N.view(self._flat.shapes[position][0], -1)
             axis = 1 if kind == ROWS else 0
             norms_L = torch.linalg.vector_norm(gradient_RC, 1, axis, dtype=torch.float32)
             self._norms[position, kind] = norms_L
 
     def find(self, comm: Communicator, known: Mapping[int, int]) -> dict[int, int]:
         """Return `ROWS` or `COLUMNS` for each table, given those `known` before. Collective."""
-        keys = self._list_candidates()
+        keys = list(self._norms)
         if not keys:
             return {}
         own_F = torch.cat([self._norms[key].float() for key in keys]).cpu().numpy()
@@ -89,9 +85,6 @@ class LookupTableFinder:
             if is_table:
                 tables[position] = kind
         return tables
-
-    def _list_candidates(self) -> list[tuple[int, int]]:
-        return list(self._norms)
 
     def _measure_shares(self, comm: Communicator, norms: list[np.ndarray]) -> np.ndarray:
         """Return each candidate's share of untouched inputs on this rank. Collective."""

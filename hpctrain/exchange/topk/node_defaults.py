@@ -100,7 +100,7 @@ class NodeDefaults:
         return {_COUNTER_PREFIX + key: value for key, value in (self.chosen or {}).items()}
 
     def load_counters(self, counters: Mapping[str, Any]) -> None:
-        """Take the choice from an exchange's checkpoint. Runs up to release 0.10.0 have none."""
+        """Take the choice from an exchange's checkpoint, which is empty if it chose nothing."""
         stored = [key for key in _KEYS if _COUNTER_PREFIX + key in counters]
         chosen = {key: counters[_COUNTER_PREFIX + key] for key in stored}
         if chosen != self.chosen:

@@ -38,7 +38,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from hpctrain.compat.kept_settings import read_kept_settings
 from hpctrain.exchange.compressed_base import (
     HEADER,
     NON_FINITE_SLOT,
@@ -65,8 +64,7 @@ class QuantizeExchange(CompressedExchange):
     def __init__(
         self, config: Quantize, flat: FlatModel, comm: Communicator, seed: int = 0
     ) -> None:
-        # Signs are not random, so they need no seed.
-        self._seed = seed if config.scheme == "qsgd" else 0
+        self._seed = seed
         self.bucket_names = ["dense parameters", "quantized parameters"]
         super().__init__(config.kind, flat, comm)
         self._config = config
@@ -153,19 +151,12 @@ class QuantizeExchange(CompressedExchange):
         self._steps += 1
         return unreached
 
-    def load_state(self, state: State) -> None:
-        """Restore the state, and the seed with which the run has rounded so far. Local."""
-        self._seed = read_kept_settings(state.counters).rounding_seed
-        super().load_state(state)
-
     def state(self) -> State:
         """Return this rank's error-feedback residual and the step count for a checkpoint.
 
         The sum of the residuals is conserved on a resume with another world size.
         """
         counters: dict[str, Counter] = {"steps": self._steps}
-        if self._seed:
-            counters["seed"] = self._seed
         if not self._config.feedback:
             return State(counters=counters)
         residual = self._residual_checkpoint(self._residual[: self._quantized.n], self._quantized)
