@@ -1,4 +1,4 @@
-"""A DDP script that began before `groups="auto"` merged switches keeps its groups."""
+"""A DDP script whose small switches `groups="auto"` has merged resumes in the same groups."""
 
 from __future__ import annotations
 
@@ -22,11 +22,7 @@ def test_a_resumed_script_keeps_its_groups_on_the_same_nodes(exchange, world, fo
     switches = network_hierarchy.NetworkSwitchPaths(tuple((leaf,) for leaf in "aabc"), "")
     monkeypatch.setattr(network_hierarchy, "resolve_switch_paths", lambda *_: switches)
     script = Script({"groups": "auto", "exchange": exchange}, epochs=1, sgd=True)
-    with monkeypatch.context() as release_0_7:
-        release_0_7.setattr(network_hierarchy.RankGroupResolver, "counters", {})
-        unmerged = vector(script.run(nodes, folder / "unmerged"))
-        assert script.run(nodes, folder / "old", stop_at=1) is None
+    unmerged = vector(script.run(nodes, folder / "unmerged"))
     monkeypatch.setattr(network_hierarchy, "MERGE_FROM_NODES", 4)
     monkeypatch.setattr(network_hierarchy, "MIN_GROUP_NODES", 2)
-    assert vector(script.run(nodes, folder / "old")).equal(unmerged)
     assert not vector(script.assert_resumes_exactly(nodes, folder, stop_at=1)).equal(unmerged)

@@ -35,7 +35,6 @@ from hpctrain.transport.multi_leader.slice_routes import find_slice_leaders
 from hpctrain.transport.network_hierarchy import (
     HardwareHierarchy,
     NetworkSwitchPaths,
-    RankGroupResolver,
 )
 from hpctrain.transport.threads import run_threads
 from tests.support.exchange_checkpoints import on_nodes, resume, save
@@ -239,28 +238,8 @@ def train(method, out, steps):
 @pytest.mark.parametrize("method", [TOPK, INT4, ROUNDS, "script"])
 def test_a_resumed_run_keeps_its_groups_on_the_same_nodes(method, leaves, tmp_path, monkeypatch):
     leaves[:] = leaves_of([1, 2, 2])
-    with monkeypatch.context() as release_0_7:
-        release_0_7.setattr(RankGroupResolver, "counters", {})
-        unmerged = train(method, tmp_path / "unmerged", 3)
-        train(method, tmp_path / "old", 1)
+    unmerged = train(method, tmp_path / "unmerged", 3)
     monkeypatch.setattr(network_hierarchy, "MERGE_FROM_NODES", 5)
     monkeypatch.setattr(network_hierarchy, "MIN_GROUP_NODES", 2)
-    train(method, tmp_path / "old", 2)
-    assert train(method, tmp_path / "old", 3) == unmerged
-
     train(method, tmp_path / "new", 1)
     assert train(method, tmp_path / "new", 3) == train(method, tmp_path / "merged", 3) != unmerged
-
-
-@pytest.mark.parametrize("before", [[16], [8, 8]])
-def test_a_topk_run_of_an_earlier_release_merges_small_switches_on_a_new_allocation(before, leaves):
-    def begin(comm):
-        return (
-            ExchangeRig(comm, ExchangeCase("", Topk(), groups="switch")).exchange.state().counters
-        )
-
-    leaves[:] = leaves_of(before)
-    saved = on_nodes(range(16), begin)[0]
-    leaves[:] = leaves_of([1, 6, 9])
-    scopes = on_nodes(range(16), RankGroupResolver, groups="auto")[0]
-    assert list(scopes.resumed_from(saved)("group")) == leaves_of([7, 9])

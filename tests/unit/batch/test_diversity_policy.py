@@ -40,15 +40,6 @@ def test_a_diversity_far_below_the_initial_batch_keeps_it():
     ]
 
 
-def test_a_run_of_an_earlier_release_keeps_its_rule_through_all_resumes():
-    state = TABLE.build().state()
-    del state.counters["limits_growth"]
-    policy = TABLE.build()
-    policy.load_state(state)
-    estimates = [make_noise(2.0), make_noise(400.0), make_noise(40.0), make_noise(1e6)]
-    assert decide(restore_policy(TABLE, policy), estimates) == [160, 260, 260, 2048]
-
-
 @pytest.mark.parametrize("delta", [0.125, 0.25, 1.0])
 def test_delta_is_the_fraction_of_extra_samples(delta):
     policy = Diversity(batch_global=128, batch_max=2048, delta=delta).build()

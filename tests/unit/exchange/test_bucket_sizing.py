@@ -12,14 +12,12 @@ from hpctrain.config.diff import diff_configs
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk, bucket_sizing
 from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.state import State
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 
 MIB = 1 << 20
-RELEASED = BucketSizing(1, on_gpu=False).resumed_from(State())
 PER_RANK = 1000
 
 
@@ -35,8 +33,6 @@ PER_RANK = 1000
         (124e6, 16, True, (25, 25, 20)),
         (1.3e9, 16, True, (207, 207, 207)),
         (7e9, 4096, True, (256, 256, 256)),
-        (1.3e9, None, False, (4, 4, 16)),
-        (1e6, None, True, (25, 25, 16)),
     ],
 )
 def test_default_bucket_sizes_keep_the_values_that_resumed_runs_rely_on(
@@ -49,18 +45,10 @@ def test_default_bucket_sizes_keep_the_values_that_resumed_runs_rely_on(
         assert sizing.limit_bytes(method, gradient, 0.5) == MIB // 2
 
 
-@pytest.mark.parametrize(
-    ("parameters", "expected_mib"), [(1e6, [2, 1, 1]), (6.3e6, [3, 3, 3]), (124e6, [8, 8, 16])]
-)
-def test_a_run_of_release_0_4_resumes_with_its_bucket_sizes(parameters, expected_mib):
-    saved = State({}, {"bucket_ranks": 4, "buckets_on_gpu": False})
-    sizing = BucketSizing(64, on_gpu=True).resumed_from(saved)
-    gradient = torch.empty(int(parameters), device="meta")
-    sizes = [
-        sizing.limit_bytes(method, gradient, None) for method in ("dense", "quantized", "topk")
-    ]
-    assert [round(size / MIB) for size in sizes] == expected_mib
-    assert sizing.add_to(State()).counters == saved.counters
+def test_a_resume_takes_the_saved_sizing_if_there_is_one():
+    saved, now = BucketSizing(4, on_gpu=False), BucketSizing(64, on_gpu=True)
+    assert now.resumed_from(saved.add_to(State())) == saved
+    assert now.resumed_from(State()) == now
 
 
 def test_buckets_are_sized_for_the_largest_of_unequal_replicas():
@@ -105,11 +93,11 @@ def run_script(exchange, out, ranks, epochs):
     return run_threads(ranks, rank_program, node_of=list(range(ranks)))[0]
 
 
-def make_config(exchange, steps=2, optimizer="sgd"):
+def make_config(exchange, steps=2):
     tree = {
         "data": {"kind": "digits"},
         "model": {"kind": "mlp", "widths": [12, 12]},
-        "optimizer": {"kind": optimizer},
+        "optimizer": {"kind": "sgd"},
         "lr": {"base": 0.01},
         "exchange": exchange,
         "batch": {"batch_global": 6},
@@ -120,8 +108,8 @@ def make_config(exchange, steps=2, optimizer="sgd"):
     return load_config_from_dict(tree)
 
 
-def run_configured(exchange, out, ranks, steps, optimizer="sgd"):
-    loaded = make_config(exchange, steps, optimizer)
+def run_configured(exchange, out, ranks, steps):
+    loaded = make_config(exchange, steps)
     options = TrainCommandOptions(out=out, resume="auto")
     run_threads(ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
 
@@ -146,49 +134,10 @@ def test_a_script_keeps_its_buckets_on_other_ranks(exchange, limits, tmp_path, m
 
 
 @pytest.mark.slow
-@EXCHANGES
-def test_a_script_of_an_earlier_release_keeps_its_buckets(exchange, limits, tmp_path, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.setattr(ExchangeContext, "bucket_sizing", RELEASED)
-        expected = run_script(exchange, tmp_path / "straight", 2, 3)
-        run_script(exchange, tmp_path / "resumed", 2, 1)
-    run_script(exchange, tmp_path / "resumed", 2, 2)
-    assert run_script(exchange, tmp_path / "resumed", 2, 3) == expected
-    assert limits[-1] == limits[0]
-
-
-@pytest.mark.slow
-def test_a_script_that_release_0_4_began_keeps_its_buckets(limits, tmp_path, monkeypatch):
-    exchange = Topk(density=0.1, dense_below=20)
-    with monkeypatch.context() as patch:
-        patch.setattr(ExchangeContext, "bucket_sizing", BucketSizing(2, on_gpu=False, version=1))
-        expected = run_script(exchange, tmp_path / "straight", 2, 2)
-        run_script(exchange, tmp_path / "resumed", 2, 1)
-    assert run_script(exchange, tmp_path / "resumed", 2, 2) == expected
-    assert set(limits) == {2 * PER_RANK, 16 * MIB}
-
-
-@pytest.mark.slow
 def test_a_configured_run_keeps_its_buckets_on_other_ranks(limits, tmp_path):
     for steps, ranks in enumerate([2, 3, 1], start=1):
         run_configured({"wire_dtype": "int4"}, tmp_path, ranks, steps)
     assert set(limits) == {2 * PER_RANK}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("exchange", "optimizer", "mib"),
-    [({"kind": "topk"}, "sgd", 16), ({"kind": "auto", "bucket_mib": 16.0}, "adamw", 4)],
-)
-def test_a_run_of_an_earlier_release_keeps_its_buckets(
-    exchange, optimizer, mib, limits, tmp_path, monkeypatch
-):
-    with monkeypatch.context() as patch:
-        patch.setattr(BucketSizing, "for_replicas", lambda *_: RELEASED)
-        run_configured(exchange, tmp_path, 1, 1, optimizer)
-    for steps in (2, 3):
-        run_configured(exchange, tmp_path, 1, steps, optimizer)
-    assert set(limits) == {mib * MIB}
 
 
 def test_the_bucket_default_of_earlier_releases_does_not_count_as_a_change():

@@ -38,8 +38,8 @@ class Tables(nn.Module):
         return F.cross_entropy(F.linear(features, self.tied.weight), ids) + penalty
 
 
-@pytest.mark.parametrize("began_without", ["", "finds_tables", "finds_rare_inputs"])
-def test_tables_are_found_and_restored_unless_the_run_began_without(began_without, monkeypatch):
+@pytest.mark.parametrize("resumes_without_tables", [False, True])
+def test_tables_are_found_and_restored(resumes_without_tables, monkeypatch):
     exchanges = {}
     build = TopkExchange.__init__
 
@@ -52,14 +52,15 @@ def test_tables_are_found_and_restored_unless_the_run_began_without(began_withou
         optimizer = torch.optim.AdamW(model.parameters())
         with attach(model, optimizer, Topk(dense_below=0), comm):
             exchange, names = exchanges[comm.rank]
-            if began_without:
+            if resumes_without_tables:  # after the last step in which a run looks for them
                 state = exchange.state()
-                del state.counters[began_without], state.tensors["is_table"]
+                del state.tensors["is_table"]
+                state.counters["step"] = 200
                 exchange.load_state(state)
             for step in range(12):
                 optimizer.zero_grad()
                 ids = torch.arange(4) + step + comm.rank
-                loss = model(ids, uses_late=step > 0 and comm.rank == 1)
+                loss = model(ids, uses_late=(step > 0 or resumes_without_tables) and comm.rank == 1)
                 (loss * (1 + comm.rank)).backward()  # as with unequal shares of the batch
                 optimizer.step()
             state = exchange.state()
@@ -68,9 +69,7 @@ def test_tables_are_found_and_restored_unless_the_run_began_without(began_withou
             return {names[position].partition(".")[0] for position in exchange.adam_rule.tables}
 
     monkeypatch.setattr(TopkExchange, "__init__", build_and_keep)
-    expected = set() if began_without == "finds_tables" else {"embedding", "bag", "indexed", "late"}
-    if not began_without:
-        expected |= {"one_hot", "penalized"}
+    expected = {"embedding", "bag", "indexed", "late", "one_hot", "penalized"}
     assert run_threads(3, program, node_of=[0, 0, 1], only_waits=True) == [expected] * 3
 
 

@@ -129,12 +129,3 @@ def test_a_run_that_clips_every_step_keeps_its_error_feedback_also_after_a_resum
     assert factors == [1 / 8, 1 / 4, 1.0, 1.0, 1.0]
     resumed.load_state(first.state())
     assert [factor_of_residual(resumed, norm) for norm in (8.0, 64.0)] == [1.0, 1 / 8]
-
-
-def test_a_run_of_an_earlier_release_keeps_its_bits_in_all_later_jobs():
-    state = WithResidual().state()
-    for _ in range(2):
-        clipping = ResidualClipping(WithResidual())
-        clipping.load_state(state)
-        assert factor_of_residual(clipping, 1e6) == 1.0
-        state = clipping.state()

@@ -87,19 +87,18 @@ def test_restarts_are_counted_as_job_scripts_count_attempts(monkeypatch):
     assert torch_distributed_env._count_restarts() == 4
 
 
-def test_qsgd_follows_the_seed_unless_it_resumes_an_older_run():
+def test_qsgd_follows_the_seed_also_after_a_resume():
     settings = ["seed=5", 'exchange={kind="quantize", scheme="qsgd", bits=4}']
     loaded = load_config(None, [*settings, "record.progress=none"])
 
     def seeds(comm):
         options = TrainCommandOptions(dry_run=True)
         with build_or_resume_trainer(loaded, ProcessGroupInfo(comm), options) as trainer:
-            state = trainer.ctx.exchange.state()
-            new = state.counters.pop("seed")
-            trainer.ctx.exchange.load_state(state)
-            return new, trainer.ctx.exchange.state().counters.get("seed", 0)
+            exchange = trainer.ctx.exchange
+            exchange.load_state(exchange.state())
+            return exchange._seed
 
-    assert run_threads(2, seeds) == [(5, 0)] * 2
+    assert run_threads(2, seeds) == [5, 5]
 
 
 def test_a_run_that_was_killed_after_its_checkpoint_says_so(tmp_path, monkeypatch):

@@ -22,7 +22,6 @@ from hpctrain.errors import ConfigError
 from hpctrain.models import loss_probe
 from hpctrain.trainer import custom_metrics, single_sample_check
 from hpctrain.trainer.entrypoint import run_training
-from hpctrain.trainer.evaluator import Evaluator
 from hpctrain.trainer.loss_terms import TrainingTerms
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -434,21 +433,12 @@ def test_a_target_completes_the_run_and_a_resume_trains_no_further(tmp_path):
     assert train(tmp_path, ranks=2, **tables).step == result.step
 
 
-@pytest.mark.parametrize("began_earlier", [False, True])
-def test_validation_has_its_own_random_numbers(began_earlier, tmp_path, monkeypatch):
+def test_validation_has_its_own_random_numbers(tmp_path):
     tables = {"loss": "noisy", "ranks": 2, "lr": {"base": 1e-30}}
-    with monkeypatch.context() as patch:
-        if began_earlier:
-            counters = Evaluator.schedule_state_dict
-            patch.setattr(
-                Evaluator,
-                "schedule_state_dict",
-                lambda self: {k: v for k, v in counters(self).items() if k != "seeds_validation"},
-            )
-        train(tmp_path, train={"epochs": 1}, **tables)
+    train(tmp_path, train={"epochs": 1}, **tables)
     train(tmp_path, train={"epochs": 3}, **tables)
     losses = {line["loss"] for line in lines(tmp_path, "eval")}
-    assert (len(losses) > 1) == began_earlier
+    assert len(losses) == 1
 
 
 def test_validating_more_often_leaves_the_trained_weights_as_they_are(tmp_path):
