@@ -29,7 +29,7 @@ tensor_version = attrgetter("_version")
 saved_divisor = attrgetter("_saved_other")
 """Returns the divisor that the autograd node of a division has saved."""
 _CAN_HOOK_RUNNING_NODE = torch.__version__ >= "2.5"
-"""Older releases skip a hook that is added while its node runs (PyTorch PR 134728)."""
+"""Older releases of torch skip a hook that is added while its node runs (PyTorch PR 134728)."""
 
 
 def backward_pass_id() -> int | None:

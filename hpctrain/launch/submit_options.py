@@ -22,7 +22,7 @@ MAX_COUNT = 999_999
 MAX_DIRECTIVE_LENGTH = 128
 """The limit for the characters of a queue, an account, a QOS or a constraint."""
 ALIASES = {"at_least": "min_nodes"}
-"""Older names of options, which site profiles and `hpctrain.submit` still accept."""
+"""Second names of options, which site profiles and `hpctrain.submit` accept too."""
 _NAME_CHARS = "letters, digits, and any of _ . , @ + / -"
 _NAME_PATTERN = r"[A-Za-z0-9_][A-Za-z0-9_.,@+/-]*"
 

@@ -31,8 +31,8 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     """Create a model by calling the user's own function, and validate the result.
 
     The function receives `spec`, the description of the dataset's shapes and task. If `is_new_run`
-    is False, the model is checked and its train/eval modes are set as in release 0.6.0, whose
-    checkpoints do not record those modes.
+    is False, a model that a function has built is spared the checks for language models, and keeps
+    its train/eval modes, which the caller restores.
 
     Raises:
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not

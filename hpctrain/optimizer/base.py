@@ -20,8 +20,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compat.stored_state import read_update_counts
 from hpctrain.errors import ConfigError
+from hpctrain.migrations.components import read_update_counts
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel

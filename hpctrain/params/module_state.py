@@ -15,8 +15,12 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from hpctrain import torch_compat
-from hpctrain.compat.stored_state import read_params_and_buffers
 from hpctrain.errors import ConfigError, UsageError
+from hpctrain.migrations.components import (
+    check_imaginary_parts,
+    list_unsaved_buffers,
+    read_params_and_buffers,
+)
 from hpctrain.params.complex_tensors import view_complex128_as_real
 from hpctrain.params.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
 from hpctrain.params.state_serialization import deserialize, serialize
@@ -27,7 +31,6 @@ FSDP1_KEY = "fsdp1"
 UNSAVED_KEY = "unsaved"
 """Name of the checkpoint counter that says which `state_dict()` entry was skipped, and why."""
 
-_CHECKPOINT_WRAPPER = f"{torch_compat.CHECKPOINT_WRAPPER_CHILD}."
 _Tensors = Mapping[str, Tensor]
 _SavedTensors = Mapping[str, Placed]
 
@@ -128,7 +131,7 @@ def get_module_state(module: nn.Module) -> State:
 
 
 def saved_order(state: State) -> list[str]:
-    """Return a model's parameter and buffer names in order; [] before release 0.5.0."""
+    """Return a model's parameter and buffer names in order; [] if the state lists none."""
     return list(json.loads(str(state.counters.get(ORDER, "[]"))))
 
 
@@ -271,10 +274,8 @@ def _create_missing_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> 
 
 def _check_tensor_names_match(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:
     """Raise `ConfigError` if a checkpoint's parameter and buffer names are not the model's."""
-    # Release 0.2.0 did not save the buffers inside activation checkpointing's wrapper.
-    wrapped = (name for name, _ in module.named_buffers() if _CHECKPOINT_WRAPPER in name)
-    optional = {f"buffer.{strip_wrapper_prefixes(name)}" for name in wrapped}
-    optional |= {name for name, tensor in live.items() if is_lazy(tensor)}
+    optional = {name for name, tensor in live.items() if is_lazy(tensor)}
+    optional |= list_unsaved_buffers(module)
     missing = sorted(live.keys() - stored.keys() - optional)
     surplus = sorted(stored.keys() - live.keys())
     if missing or surplus:
@@ -301,11 +302,7 @@ def _copy_saved_tensors(live: _Tensors, stored: _SavedTensors) -> list[str]:
             resized.append(name)
         else:
             saved = stored[name].tensor
-            if tensor.dtype == torch.complex64 and not saved.is_complex():
-                raise ConfigError(
-                    f"{name} is complex in the model and real in the stored state. Up to release "
-                    "0.3.0, configured runs lost imaginary parts; such a run must be trained again"
-                )
+            check_imaginary_parts(name, tensor, saved)
             view_complex128_as_real(tensor.detach()).copy_(saved)
             del saved  # frees this tensor before the next one is read
     return resized

@@ -115,7 +115,7 @@ def wait_for_answers(run: Path, attempt: int, request: ProfileRequest, timeout_s
                 f"has not finished the profile, which may still appear in {request.folder(run)}"
             )
             if read_request(run, attempt) == request:
-                problem = "has not taken the request; it may be dead, or run hpctrain 0.4 or older"
+                problem = "has not taken the request; it may be dead"
             raise BackendError(
                 f"{run}: after {timeout_s:g} s the job {problem}. Check it with `hpctrain status`, "
                 "or raise --timeout"

@@ -20,6 +20,7 @@ from hpctrain.data.config import ImageFolder, Source
 from hpctrain.data.sources.image_folder import make_hf_image_processor
 from hpctrain.data.sources.tokenizer import load_tokenizer
 from hpctrain.errors import UsageError, warn_user
+from hpctrain.migrations.run_files import lacks_image_classes
 from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
 from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.redaction import redact_given_secrets
@@ -56,9 +57,7 @@ def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> Non
     has_adapter = hasattr(module, "peft_config") and "peft" in map(package_of, module.modules())
     if not has_adapter and not is_hf_model(module):
         return
-    # Up to release 0.6.0, image runs saved neither their class names nor their preprocessing.
-    has_processor = (run_folder / PRETRAINED_DIR / "preprocessor_config.json").is_file()
-    is_outdated = isinstance(data, ImageFolder) and not has_processor
+    is_outdated = isinstance(data, ImageFolder) and lacks_image_classes(run_folder / PRETRAINED_DIR)
     if step and has_hf_config(run_folder) and not is_outdated:
         return
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"

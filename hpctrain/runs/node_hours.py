@@ -82,7 +82,7 @@ def read_used_node_seconds(run: Path) -> float:
 
     The result covers all of its jobs, and is 0 if none has started.
 
-    Attempts made with releases that did no accounting are not included.
+    Attempts that have left no record are not included.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the files.

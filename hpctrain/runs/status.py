@@ -51,7 +51,7 @@ class RunStatus:
     rank: int = 0
     """The rank that ended the run."""
     format: int | None = FORMAT
-    """The format version. None marks a release that did not take leases (lock/lease.py)."""
+    """The format version, or None if the file states none."""
     own_checkpoint: str | None = None
     """With `--checkpoints`, the path of the program's newest checkpoint, or "" if it has none."""
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from hpctrain.migrations.components import read_rule_shard
 from hpctrain.state import FlatVectorLayout, Placed, StridedRange
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
@@ -84,14 +85,8 @@ class PayloadShard:
         return Placed(state_K, "pieces", "keep", layout, is_common=is_common)
 
     def from_checkpoint(self, saved: Placed) -> Tensor:
-        """Return this rank's (K,) shard of a saved state vector. Local.
-
-        Releases up to 0.3.0 saved the whole vector instead of shards.
-        """
-        is_whole = saved.shape == (self._stop,)
-        if is_whole:
-            return saved.tensor[self.where]
-        return saved.tensor
+        """Return this rank's (K,) shard of a saved state vector. Local."""
+        return read_rule_shard(saved, self._stop, self.where)
 
 
 class WholePayload:

@@ -241,10 +241,9 @@ class ReplicaGroup:
         """Adapt checkpointed synchronization state to a changed assignment of ranks to replicas.
 
         If the assignment (`layout`) changed, vectors are averaged over the current replicas and
-        per-rank tensors are dropped. Checkpoints of the first release have no `layout`. Collective
-        over the group.
+        per-rank tensors are dropped. Collective over the group.
         """
-        if state.counters.get("layout", self.layout) == self.layout:
+        if state.counters["layout"] == self.layout:
             return state
         tensors = {}
         for name, placed in sorted(state.tensors.items()):
@@ -259,10 +258,7 @@ class ReplicaGroup:
 
     def was_alone(self, state: State) -> bool:
         """Return True if `state` was saved under another layout with a one-replica group. Local."""
-        layout = state.counters.get("layout")
-        if layout is None:  # in the first release, only a single replica saved replicated tensors
-            placements = {placed.placement for placed in state.tensors.values()}
-            return self.size > 1 and placements == {"replicated"}
+        layout = state.counters["layout"]
         # The layout has a "replica/group" for each rank, so each distinct pair is one replica.
         pairs = set(str(layout).split())
         replicas_per_group = Counter(pair.partition("/")[2] for pair in pairs)

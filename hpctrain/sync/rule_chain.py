@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 
-from hpctrain.compat.stored_state import drop_ignored_buffers
 from hpctrain.errors import ConfigError
+from hpctrain.migrations.components import add_rule_layout, drop_ignored_buffers
 from hpctrain.state import State
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.optimizer_guard import OptimizerGuard
@@ -238,11 +238,11 @@ class RuleChain:
         """
         for named in self._rules:
             rule = named.rule
-            saved = state.below(named.name)
+            saved = add_rule_layout(state.below(named.name), rule.members.layout, rule.members.size)
 
             # Restore the metrics only if the replicas are unchanged, because values such as the
             # leader's index refer to the saved replicas.
-            same_layout = saved.counters.get("layout") == rule.members.layout
+            same_layout = saved.counters["layout"] == rule.members.layout
             if isinstance(rule, PeriodicRule) and same_layout:
                 metrics = json.loads(str(saved.counters.get(_ROUND_METRICS_KEY, "{}")))
                 rule.restore_round_metrics(metrics)

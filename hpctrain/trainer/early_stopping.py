@@ -9,6 +9,7 @@ from typing import Any
 
 from hpctrain.config_base import Evaluate
 from hpctrain.errors import ConfigError, warn_user
+from hpctrain.migrations.run_files import complete_best_entry
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.model_export import BEST_MODEL_FILE
 from hpctrain.runs.run_folder import RunFolder
@@ -251,10 +252,9 @@ class EarlyStopping:
         row, saved = comm.broadcast_json(found)
         if row:
             self._restore_best(row, row["step"])
+        saved = complete_best_entry(saved, self.metric, self.value, self.step)
         if saved and saved["metric"] == self.metric:
             self.saved = saved
-        elif saved == {} and self.value is not None:  # up to release 0.10.0, the file has no entry
-            self.saved = {"metric": self.metric, "value": self.value, "step": self.step}
         elif self.value is not None and comm.rank == 0:
             warn_user(
                 f"warning: {file}, the model of step {self.step}, is missing or damaged. If the "

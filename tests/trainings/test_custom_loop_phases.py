@@ -11,10 +11,10 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
-from hpctrain.compat.stored_state import upgrade_checkpoint
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.exchange import Topk
+from hpctrain.migrations.checkpoint import upgrade_checkpoint
 from hpctrain.state import State
 from hpctrain.transport.threads import RankError, run_threads
 

@@ -20,7 +20,7 @@ from hpctrain.models.module_snapshot import SnapshotError, preserve_generators
 from hpctrain.models.output_probe import OutputProbe
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
-from hpctrain.runs.data_description import DataDescription, read_data_description
+from hpctrain.runs.data_description import DATA_FILE, DataDescription, read_data_description
 from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.model_export import (
     BEST_MODEL_FILE,
@@ -175,8 +175,8 @@ def _read_weights(folder: Path, weights: str) -> SavedModel:
 
 
 def _describe_training_data(folder: Path, run: Run) -> DataDescription:
-    """Load the data of a run from before release 0.4.0, which has not saved their description."""
-    warn_user(f"{folder} is from an earlier release, so its data are read for their shapes")
+    """Describe a run's data by loading them, since its file with that description is missing."""
+    warn_user(f"{folder} has no {DATA_FILE}, so its data are read for their shapes")
 
     def describe(comm: Communicator) -> DataDescription:
         unused = {"stage": "", "workers": 0}

@@ -193,10 +193,6 @@ class PositionTrackingLoader(ABC):
         """Make the next passes yield nothing, because an earlier job has completed them."""
         self._passes_to_skip = count
 
-    def infer_passes_in_iteration(self, *, has_loops: bool) -> None:
-        """Set `passes_in_iteration` after restoring an old checkpoint that lacks it."""
-        self.passes_in_iteration = 0 if has_loops else self.num_passes
-
     def exclude_pass_from_iteration(self) -> None:
         """Do not skip the current pass after a resume.
 
@@ -446,7 +442,7 @@ class PositionTrackingLoader(ABC):
 
         If the batch size has changed, the saved position in the epoch is converted to the new one.
         """
-        if "fingerprint" in state:  # older checkpoints have none
+        if "fingerprint" in state:  # an optional entry
             saved = state["fingerprint"]
             self._consumed = self._fingerprint.batches_to_skip_on_resume(saved, self._consumed)
             if saved["ranks"] == self._fingerprint.ranks:  # each rank has its own random states

@@ -37,6 +37,7 @@ from hpctrain.custom_loop.loader.split_check import DIFFERENT_SPLITS
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.host.worker_sockets import check_tmpdir_path_length
+from hpctrain.migrations.scripts import upgrade_loader_position
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator
 
@@ -242,14 +243,7 @@ class DistributedLoader(PositionTrackingLoader):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch. Local."""
-        # Older checkpoints count global batches of their world size.
-        older = {"done": state["passes"], "taken": state.get("batch", 0) * self._batches_per_step}
-        # They store only the number of peeks before the first loop.
-        peeks = state.get("looks", 0)
-        if isinstance(peeks, int):
-            # One range of passes, given by its start and its stop.
-            peeks = [0, peeks] if peeks else []
-        super().load_state_dict(older | state | {"looks": peeks})
+        super().load_state_dict(upgrade_loader_position(state, self._batches_per_step))
         self._seed = state["seed"]
         self._pass_start = state["sampler"]
         self._adapt_to_changed_sizes(state)

@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
 from hpctrain.errors import UsageError
+from hpctrain.migrations.scripts import name_bucket_order
 from hpctrain.state import strip_wrapper_prefixes
 
 _STATELESS_HOOKS = (
@@ -76,13 +77,10 @@ class BucketOrder:
         return [names[id(parameter)] for parameter in self._rebuilt]
 
     def restore(self, order: Sequence[str | int]) -> None:
-        """Make DDP rebuild its buckets now, in the order that `save` has returned. Collective.
-
-        Releases up to 0.4.0 saved the positions of the parameters in place of their names.
-        """
+        """Make DDP rebuild its buckets now, in the order that `save` has returned. Collective."""
         named = self._named_parameters()
         names = list(named)
-        saved = [names[key] if isinstance(key, int) else key for key in order]
+        saved = name_bucket_order(order, names)
         reduced = [name for name in names if _is_reduced_by_ddp(named[name])]
         # A script that has run a backward pass before `track` has decided the order itself.
         if torch_compat.rebuild_ddp_buckets(self._ddp) or set(saved) != set(reduced):

@@ -147,9 +147,6 @@ class ResumableLoopCounters:
         self.last_epoch_was_idle = record.get("was_idle", False)
         indices = [int(text) for text in record["numbers"].split()]
         self.n_iterations = record["done"]
-        if record.get("infers_passes"):
-            for loader in self._loaders:
-                loader.infer_passes_in_iteration(has_loops=bool(indices))
         self._indices = indices
         self._resume_loop = len(indices) - 1
         for loader in self._loaders:

@@ -14,8 +14,6 @@ class LoopRecord(TypedDict, total=False):
 
     numbers: str
     """The current epoch or step of each loop, separated by spaces."""
-    infers_passes: bool
-    """True if the loaders did not count their passes per iteration. It is set on loading."""
     ends: str
     """JSON: the declared end of each loop over `steps`, by its number."""
     done: int

@@ -8,8 +8,8 @@ A mark is a place at which hpctrain returns control to the script: the end of `t
 an epoch, and the end of a loop or of a pass over a loader. Checkpoints hold the latest marks.
 
 At another world size, all ranks get rank 0's states. A generator that differed between the ranks is
-then seeded by rank. If the checkpoint cannot tell, because one rank or a release up to 0.7.0 wrote
-it, the seeding of the relaunched script decides.
+then seeded by rank. If the checkpoint cannot tell, as when a single rank wrote it, the seeding of
+the relaunched script decides.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import torch
 from hpctrain.custom_loop.resume import generators
 from hpctrain.custom_loop.resume.generators import LIBRARIES, SHARED
 from hpctrain.custom_loop.resume.untracked_loaders import READ, UntrackedLoaders
+from hpctrain.migrations.scripts import add_checkpoint_mark
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -133,10 +134,7 @@ class RandomReplay:
         """Set the generators after a checkpoint of another world size was restored. Collective."""
         if not self._is_resized:
             return
-        if _CHECKPOINT not in self._of_rank_0:  # releases up to 0.7.0
-            own = {name: state.hex() for name, state in self._take_snapshot().items()}
-            received = self._comm.broadcast_json(own).items()
-            self._of_rank_0[_CHECKPOINT] = {name: bytes.fromhex(text) for name, text in received}
+        add_checkpoint_mark(self._of_rank_0, self._take_snapshot, self._comm.broadcast_json)
         self._replay(_CHECKPOINT)
 
     def _replay(self, mark: str) -> None:

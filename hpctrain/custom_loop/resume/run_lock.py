@@ -8,15 +8,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
-from hpctrain.compat.run_location import find_legacy_run_dir
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
-from hpctrain.errors import UsageError
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.experiment.arguments import find_own_arguments
 from hpctrain.runs.experiment.launch_record import describe_launch
 from hpctrain.runs.experiment.stamped_folder import find_run_of_earlier_attempt
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
-from hpctrain.runs.lock.select_run_folder import RUNS_DIR
+from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
 from hpctrain.runs.nested_runs import choose_training_folder
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
@@ -74,8 +73,9 @@ class RunDirectoryLock:
         requested = launcher_out or script_out
         folder = None if requested is None else start / os.path.expanduser(requested)
         launch = describe_launch(find_own_arguments())
+        namesake = None
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
-            folder = find_legacy_run_dir(name, folder, start) or folder
+            namesake = _find_run_after_chdir(name, folder, start)
             if folder and not launcher_out:
                 folder = find_run_of_earlier_attempt(folder, launch) or folder
             if launcher_out and folder and not interactive:
@@ -88,6 +88,13 @@ class RunDirectoryLock:
         runs_dir = relative_to_cwd(start / RUNS_DIR)
         locked_run = open_and_lock_run_folder(name, folder, "auto", comm, runs_dir, keeper, launch)
         self.run = self.exit_stack.enter_context(locked_run)
+        if namesake and self.run.checkpoint is None:
+            setting = "launch it with --out " if launcher_out else "give track out="
+            warn_user(
+                f"warning: this is a new run, although {namesake} has a checkpoint. A run folder "
+                f"is relative to {start.resolve()}, where the script started. To continue that "
+                f'run, {setting}"{namesake}"'
+            )
         self._n_earlier = len(used)
         used.append((launcher_out, script_out))
         self._used = used
@@ -96,3 +103,18 @@ class RunDirectoryLock:
         """Unlock a folder in which no training has started, so that the script can try again."""
         del self._used[self._n_earlier :]
         self.exit_stack.close()
+
+
+def _find_run_after_chdir(name: str, folder: Path | None, start: Path) -> Path | None:
+    """Return the run that a script would continue if it had started in its present directory.
+
+    The result is None if there is no such run, or the script is still in `start`.
+    """
+    found = None
+    if folder is None:
+        found = find_resumable_run(name, RUNS_DIR)
+    elif folder.is_relative_to(start) and has_checkpoint(folder.relative_to(start)):
+        found = folder.relative_to(start)
+    if found is None or found.resolve() == (start / found).resolve():
+        return None
+    return found.resolve()

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.custom_loop.core.collectives import load_received_state_dict
+from hpctrain.migrations.scripts import is_packed_module
 from hpctrain.params import state_serialization, stateful_objects
 from hpctrain.params.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
 from hpctrain.params.module_state import UNSAVED_KEY, get_module_state, load_module_state
@@ -145,10 +146,10 @@ class ModuleCheckpointer(StateDictCheckpointer):
         return get_module_state(self.obj)
 
     def local_shards_to_load(self, stored: State) -> State:
-        return super().local_shards_to_load(stored) if CONTENT in stored.counters else self.state()
+        return super().local_shards_to_load(stored) if is_packed_module(stored) else self.state()
 
     def load_state(self, state: State) -> None:
-        if CONTENT in state.counters:  # as releases up to 0.2.0 wrote it
+        if is_packed_module(state):
             super().load_state(state)
         else:
             load_module_state(self.obj, state)

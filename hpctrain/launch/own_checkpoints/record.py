@@ -25,7 +25,7 @@ Save = list[Checkpoint]
 
 @dataclass
 class Entry:
-    """The recorded writer, sizes and timestamps of one match."""
+    """The recorded writer, sizes and timestamps of one match. Each field is optional in a file."""
 
     attempt: int = 0
     """The attempt that wrote the match, or 0 if this run did not write it."""
@@ -59,13 +59,13 @@ class Entry:
     is_reused: bool = False
     """True if an attempt has reused this name, so that its number does not show progress."""
     checksums: dict[str, int] = field(default_factory=dict)
-    """Sampled checksums of the largest files; 0 for a torn one. Format 1 ends before this field."""
+    """Sampled checksums of the largest files; 0 for a torn one."""
     original_ns: int = 0
     """`saved_ns` before the match was touched, or 0."""
     repeated_by: int = 0
     """The last attempt that rewrote identical content, as when training starts over."""
     has_exited_cleanly: bool = False
-    """True if all ranks of the attempt exited with code 0. Format 2 ends before this field."""
+    """True if all ranks of the attempt exited with code 0."""
 
     @property
     def last_writer(self) -> int:

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from hpctrain.errors import check_format_version
+from hpctrain.migrations.run_files import upgrade_job_history
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 
 _FORMAT = 2
@@ -51,8 +52,7 @@ def read_history(path: Path) -> History | None:
     except FileNotFoundError:
         return None
     check_format_version(content.pop("format"), _FORMAT, path)
-    content.pop("checkpoint", None)  # format 1 had this key in place of `progress`
-    return History(**content)
+    return History(**upgrade_job_history(content))
 
 
 def write_history(path: Path, history: History) -> None:

@@ -5,7 +5,7 @@ The text appears in `hpctrain status`, in the summary at the end of training and
 
 from __future__ import annotations
 
-from hpctrain.compat.stored_times import describe_earlier_times
+from hpctrain.migrations.run_files import describe_earlier_times
 from hpctrain.runs.account.attempts import PARTS
 from hpctrain.runs.account.run_account import LABELS, RunAccount
 from hpctrain.units import format_duration, format_node_hours

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from hpctrain.compat.stored_times import read_earlier_times
 from hpctrain.runs.account.attempts import PARTS, Attempt, read_attempts
 from hpctrain.runs.account.job_records import read_launch_ends
+from hpctrain.runs.account.unaccounted_times import read_unaccounted_times
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run
 
@@ -64,7 +64,7 @@ class RunAccount:
     """A sentence that names the largest overhead and its remedy; "" if it is small."""
     attempts: list[Attempt]
     earlier_releases: dict[str, float]
-    """The times that releases before 0.5.0 recorded. No other field includes them."""
+    """The times of the attempts that recorded no breakdown. No other field includes them."""
 
 
 def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
@@ -72,7 +72,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
 
     Args:
         run: The run folder.
-        reads_metrics: False to leave out the times of earlier releases, which are slow to read.
+        reads_metrics: False to leave out the times that only metrics.jsonl has, which is slow.
 
     Raises:
         NewerFormatError: A newer hpctrain wrote one of the records.
@@ -93,6 +93,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
     # The steps of a program that writes its own checkpoints are not measured.
     is_measured = node_hours > 0 and (status is None or status.own_checkpoint is None)
     largest_loss = _describe_largest_overhead(run, attempts, node_hours, parts, step_shares)
+    unaccounted = read_unaccounted_times(run, attempts, undivided, reads_metrics=reads_metrics)
     return RunAccount(
         node_hours=node_hours,
         trained_share=parts["counted_steps"] / node_hours if is_measured else None,
@@ -101,7 +102,7 @@ def read_account(run: Path, *, reads_metrics: bool = True) -> RunAccount:
         queue_s=sum(attempt.queue_s or 0.0 for attempt in attempts),
         largest_loss=largest_loss if is_measured else "",
         attempts=attempts,
-        earlier_releases=read_earlier_times(run, attempts, undivided, reads_metrics=reads_metrics),
+        earlier_releases=unaccounted,
     )
 
 

@@ -12,13 +12,13 @@ from typing import Any
 
 import torch
 
-from hpctrain.compat.stored_state import (
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.migrations.checkpoint import (
     CONTENT_TENSOR,
     make_rank_layout,
     strip_wrappers,
     upgrade_checkpoint,
 )
-from hpctrain.errors import ConfigError, DataError
 from hpctrain.runs.checkpoint.manifest import STATE_FILE
 from hpctrain.runs.checkpoint.resharding import Resharder
 from hpctrain.runs.checkpoint.shared_reads import SharedReads

@@ -43,7 +43,7 @@ class LockOwner:
     restart: int
     """The number of times that SLURM has requeued the job."""
     folder: str = ""
-    """The run folder that the process writes to, or "" from a release that did not record it."""
+    """The run folder that the process writes to, or "" if it is not recorded."""
 
     @classmethod
     def for_current_process(

@@ -18,7 +18,7 @@ from hpctrain.runs.experiment.matching import choose_own_run
 from hpctrain.runs.lock.lease import LEASES_DIR, latest_lock_number
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.run_folder import RunFolder, make_write_error, rank_log_file
-from hpctrain.runs.status import RunStatus, is_running, read_status
+from hpctrain.runs.status import read_status
 
 RUNS_DIR = Path("runs")
 """The parent folder of the runs that are launched without `--out`."""
@@ -60,8 +60,7 @@ def select_run_folder(
         launch: Without `out`, "auto" resumes only a run of this launch's experiment.
 
     Raises:
-        UsageError: The folder does not match `resume`, or a run of a release without leases is
-            still running in it.
+        UsageError: The folder does not match `resume`.
         NewerFormatError: A newer hpctrain wrote the folder.
         WriteError: The folder cannot be created.
     """
@@ -170,28 +169,12 @@ def _select_folder_to_resume(path: Path, out: Path | None) -> SelectedRunFolder:
 
 
 def _select_for_next_launch(path: Path, resumes: bool, note: str) -> SelectedRunFolder:
-    """Return `path` as the output folder of this launch, with its restart counter incremented.
-
-    Raises `UsageError` if an older hpctrain release, which takes no lock, is still training there.
-    """
+    """Return `path` as the output folder of this launch, with its restart counter incremented."""
     status = read_status(path)
-    if status and _is_running_without_lock(status):
-        raise UsageError(
-            f"{path}: this run is still running (process {status.pid} on {status.host}); stop it "
-            f"with `hpctrain stop {path}`, or give another folder with --out"
-        )
     # Without status.json, count leases: a dead attempt's temporary file names must not be reused.
     attempt = status.attempt + 1 if status else max(latest_lock_number(path), 1)
     suffix = f", attempt {attempt}" if attempt > 1 else ""
     return SelectedRunFolder(RunFolder(path, attempt), resumes, note + suffix)
-
-
-def _is_running_without_lock(status: RunStatus) -> bool:
-    """Return True if an older hpctrain release is still training in an output folder.
-
-    Those releases did not lock the folder, so only its status.json shows them.
-    """
-    return status.format is None and bool(is_running(status))
 
 
 def compile_numbered_name(name: str) -> re.Pattern[str]:
@@ -221,7 +204,7 @@ def list_resumable_runs(runs: Sequence[Path], busy: Collection[Path]) -> list[Pa
             if path in busy or not has_checkpoint(path):
                 continue
             status = read_status(path)
-            if not (status and (status.state == "complete" or _is_running_without_lock(status))):
+            if status is None or status.state != "complete":
                 resumable.append(path)
     return resumable
 

@@ -28,7 +28,7 @@ _COMMON_FIELDS = {
         "training samples processed by all ranks, or skipped by `data.drop_last`",
     ),
     "epoch": ("epochs", "epochs completed, including the fraction of the current epoch"),
-    "format": ("", "format version of this line, from 1; absent in files of release 0.1.0"),
+    "format": ("", "format version of this line, from 1; a line without it has version 1"),
 }
 _PER_STEP = "averaged over the steps since the previous `step` line"
 _PER_RANK = "averaged over ranks and over the steps since the previous `step` line"

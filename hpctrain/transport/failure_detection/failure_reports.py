@@ -245,7 +245,7 @@ def _report_exception(error: BaseException, kind: FailureKind) -> None:
     host = socket.gethostname()
     _write_report(FailureReport(kind, code, host, step, origin, text, is_after_loop))
     if kind == "device":
-        record_own_node()  # job scripts of 0.4.0 read only the file of failed nodes
+        record_own_node()  # a queued job script may read only the file of failed nodes
 
 
 def _report_exit() -> None:

@@ -235,10 +235,10 @@ def test_a_folder_with_only_hidden_files_is_accepted_as_a_new_run_folder(tmp_pat
 
 @pytest.mark.parametrize("out", ["runs/a", None])
 @pytest.mark.parametrize("begun_in", ["start", "changed"])
-def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, monkeypatch):
-    """This includes a run that release 0.2.0 created below the script's new directory."""
+def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, monkeypatch, capfd):
+    """A run below the script's new directory is not continued, but named, and `out` finds it."""
 
-    def program(comm, stops):
+    def program(comm, stops, out=out):
         script = Script(comm, out)
         os.chdir(tmp_path)  # also later
         with script.handle:
@@ -254,8 +254,13 @@ def test_a_run_is_found_after_a_change_of_directory(begun_in, out, tmp_path, mon
     monkeypatch.setenv(env_vars.START_FOLDER_VAR, str(tmp_path / "start"))
     monkeypatch.chdir(tmp_path / "changed")
     run_threads(1, lambda comm: program(comm, stops=False))
-    (status,) = tmp_path.rglob("status.json")
-    assert status.is_relative_to(tmp_path / begun_in / "runs")
+    (status,) = (tmp_path / begun_in / "runs").rglob("status.json")
+    is_named = f'give track out="{status.parent}"' in capfd.readouterr().err
+    assert is_named == (begun_in == "changed")
+    if is_named:
+        run_threads(1, lambda comm: program(comm, stops=False, out=status.parent))
+    else:
+        assert list(tmp_path.rglob("status.json")) == [status]
     assert read_status(status.parent).attempt == 2
 
 

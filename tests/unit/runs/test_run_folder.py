@@ -168,25 +168,10 @@ def test_resume_auto_picks_the_newest_unfinished_run(base):
     assert "nothing unfinished" in new.note
 
 
-def test_a_killed_run_is_resumed_and_a_running_one_is_refused(base):
-    """Only status.json is available, as in releases without leases."""
+def test_a_killed_run_is_resumed_even_if_its_status_states_no_format(base):
     run = make_run(base / "x-001", "running")
     as_of(run, pid=dead_pid(), format=None)
     assert select_run_folder("x", None, "auto").folder.path == run.path
-    sleeper = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
-    try:
-        start = int(Path(f"/proc/{sleeper.pid}/stat").read_text().rsplit(")", 1)[1].split()[19])
-        as_of(run, pid=sleeper.pid, pid_start=start)
-        assert select_run_folder("x", None, "auto").folder.path == base / "x-002"
-        with pytest.raises(UsageError, match=r"still running \(process \d+"):
-            select_run_folder("x", run.path, "auto")
-        with pytest.raises(UsageError, match="hpctrain stop"):
-            select_run_folder("x", None, str(run.path))
-        as_of(run, pid_start=start - 1)  # the number was given to a later process
-        assert select_run_folder("x", run.path, "auto").resumes
-    finally:
-        sleeper.kill()
-        sleeper.wait()
 
 
 def test_resuming_a_named_folder_needs_a_checkpoint_and_no_other_out(base, tmp_path):

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from hpctrain.clock import TrainingClock
-from hpctrain.compat.stored_state import upgrade_checkpoint
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.migrations.checkpoint import upgrade_checkpoint
 from hpctrain.state import Placed, State
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions

@@ -1,4 +1,4 @@
-"""Reads the times that releases before 0.5.0 recorded, which cover only part of the node-hours."""
+"""Reads what is known about the attempts that recorded no breakdown of their time."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from hpctrain.migrations.run_files import convert_metric_times
 from hpctrain.runs.account.attempts import Attempt
 from hpctrain.runs.metrics.jsonl import parse_json_line
 from hpctrain.runs.metrics.metrics_file import drop_mistyped_fields
@@ -14,22 +15,12 @@ from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
 from hpctrain.runs.metrics.run_totals import read_time_and_bytes_totals
 from hpctrain.runs.node_hours import JobNodeUsage, sum_node_seconds
 from hpctrain.runs.status_text import read_last_step
-from hpctrain.units import format_duration, format_node_hours
-
-EARLIER_LABELS = {
-    "counted_steps_s": "steps that counted",
-    "input_s": "their input",
-    "communication_s": "their communication",
-    "computing_s": "their computing",
-    "checkpoints_s": "checkpoint stalls",
-    "evaluation_s": "evaluation",
-}
 
 
-def read_earlier_times(
+def read_unaccounted_times(
     run: Path, later: Sequence[Attempt], undivided: Sequence[JobNodeUsage], *, reads_metrics: bool
 ) -> dict[str, float]:
-    """Return the recorded times, under "node_hours" and the keys of `EARLIER_LABELS`.
+    """Return the recorded times, under "node_hours" and the keys of `convert_metric_times`.
 
     Args:
         run: The run folder.
@@ -44,14 +35,7 @@ def read_earlier_times(
         metrics = run / "metrics.jsonl"
         before_s = later[0].began_s if later else math.inf
         totals = read_time_and_bytes_totals(metrics, last_step)
-        times |= {
-            "counted_steps_s": totals["step_s"],
-            "input_s": totals["input_s"],
-            "communication_s": totals["exchange_s"] + totals["sync_s"],
-            "computing_s": totals["compute_s"],
-            "checkpoints_s": _sum_field(metrics, "stall_s", before_s),
-            "evaluation_s": _sum_field(metrics, "eval_s", before_s),
-        }
+        times |= convert_metric_times(totals, lambda name: _sum_field(metrics, name, before_s))
     return {name: value for name, value in times.items() if value}
 
 
@@ -63,14 +47,3 @@ def _sum_field(metrics: Path, name: str, before_s: float) -> float:
             if (line.get("time_s") or 0.0) < before_s:
                 total += line.get(name) or 0.0
     return total
-
-
-def describe_earlier_times(times: dict[str, float]) -> str:
-    """Return a sentence that lists the result of `read_earlier_times`, or "" if it is empty."""
-    texts = []
-    for name, value in times.items():
-        if name == "node_hours":
-            texts.append(format_node_hours(3600 * value))
-        else:
-            texts.append(f"{EARLIER_LABELS[name]} {format_duration(value)}")
-    return f"Attempts before hpctrain 0.5.0 recorded only: {', '.join(texts)}." if texts else ""
