@@ -147,7 +147,10 @@ class SparseMessageHeader:
 
 
 class SparseMessageBuffer:
-    """A view of a byte buffer that encodes and decodes one fixed-size sparse message.
+    """A view of a byte buffer that encodes and decodes the entries of one sparse message.
+
+    `seal_messages` completes the header, and `validate_messages` checks it. For a single message
+    this is two to four times faster than `RaggedSparseCodec`, because it needs no masks.
 
     `sparse_codec_compact.split_into_slots` creates it, or a subclass for the compact formats.
 
@@ -169,17 +172,14 @@ class SparseMessageBuffer:
         self._message = memory[: coding.message_nbytes(n, capacity)]
         self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
         self._header_floats = memory[:HEADER_BYTES].view(np.float32)
-        self._body = self._message[HEADER_BYTES:].view(np.uint32)
         self._counts = memory[counts].view(np.uint32)
         self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(BLOCK_BITS)
         index_dtype = {"uint32": np.uint32, "block16": np.uint16}.get(coding.index, np.uint8)
         self._indices = memory[indices].view(index_dtype)
         self._values = memory[values]
 
-    def encode(
-        self, step: int, bucket: int, entries: SparseEntries, header: SparseMessageHeader
-    ) -> np.ndarray:
-        """Write sparse (index, value) pairs and a checksummed header into the buffer.
+    def encode(self, entries: SparseEntries) -> np.ndarray:
+        """Write finite sparse (index, value) pairs into the buffer.
 
         At most `capacity` pairs fit. Unused bytes are left unchanged.
 
@@ -196,49 +196,22 @@ class SparseMessageBuffer:
                 f"{self.capacity}; select fewer, or give the slot a larger capacity"
             )
 
-        sent_K = self._encode_body(entries, finite=header.finite)
-        self._header_ints[_STEP] = step & _UINT32_MASK
-        self._header_ints[_BUCKET] = bucket
         self._header_ints[COUNT_WORD] = count
-        self._header_ints[_PROPOSED_K] = header.proposed_k
-        self._header_floats[_RESIDUAL_SQ] = min(header.residual_sq, _FLOAT32_MAX)
-        self._header_ints[_CHECKSUM] = self._compute_checksum()
-        return sent_K
+        return self._encode_body(entries)
 
-    def decode_header(self, step: int, bucket: int) -> SparseMessageHeader:
-        """Validate the message's step, bucket and checksum, and return its header.
-
-        Raises:
-            CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
-        """
-        _check_message(self._header_ints, self._compute_checksum(), step, bucket, self.capacity)
-        return SparseMessageHeader(
-            finite=bool(self._header_ints[FINITE_WORD]),
-            residual_sq=float(self._header_floats[_RESIDUAL_SQ]),
-            proposed_k=int(self._header_ints[_PROPOSED_K]),
-        )
-
-    def decode(self, step: int, bucket: int) -> tuple[SparseMessageHeader, np.ndarray, np.ndarray]:
-        """Validate the message; return its header, int64 indices and float32 values.
-
-        Raises:
-            CorruptMessageError: the message belongs to another step or bucket, or is corrupt.
-        """
-        header = self.decode_header(step, bucket)
-        return header, *self._decode_body()
-
-    def _encode_body(self, entries: SparseEntries, *, finite: bool) -> np.ndarray:
-        """Write the entries, their scale and the flag `finite`, and return the rounded values."""
-        self._header_ints[FINITE_WORD] = finite
-        self._header_floats[SCALE_WORD] = 1.0
-        self._encode_indices(entries.indices_K)
-        if not finite or self.coding.value == "none":  # no receiver will use the values
-            return entries.values_K
-        return self._encode_values(entries.values_K)
-
-    def _decode_body(self) -> tuple[np.ndarray, np.ndarray]:
+    def decode(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the int64 indices and the float32 values of a validated message."""
         count = int(self._header_ints[COUNT_WORD])
         return self._decode_indices(count), self._decode_values(count)
+
+    def _encode_body(self, entries: SparseEntries) -> np.ndarray:
+        """Write the entries and their scale, and return the rounded values."""
+        self._header_ints[FINITE_WORD] = True
+        self._header_floats[SCALE_WORD] = 1.0
+        self._encode_indices(entries.indices_K)
+        if self.coding.value == "none":
+            return entries.values_K
+        return self._encode_values(entries.values_K)
 
     def _encode_indices(self, indices_K: np.ndarray) -> None:
         count = len(indices_K)
@@ -312,22 +285,16 @@ class SparseMessageBuffer:
             values = (bits << np.uint32(16)).view(np.float32)
         return values
 
-    def _compute_checksum(self) -> int:
-        """Sum all 32-bit words of the message except the checksum field, modulo 2^32."""
-        header_sum = int(self._header_ints.sum(dtype=np.uint64))
-        body_sum = int(self._body.sum(dtype=np.uint32))
-        stored_checksum = int(self._header_ints[_CHECKSUM])
-        return (header_sum + body_sum - stored_checksum) & _UINT32_MASK
-
 
 def seal_messages(
     messages_MB: np.ndarray, step: int, bucket: int, header: SparseMessageHeader
 ) -> None:
-    """Complete the headers of (messages, bytes) that a batched or ragged codec has encoded."""
+    """Complete the headers of (messages, bytes) that a codec has encoded."""
     words = messages_MB.view(np.uint32)
     words[:, _STEP] = step & _UINT32_MASK
     words[:, _BUCKET] = bucket
-    words[:, FINITE_WORD] &= header.finite
+    if not header.finite:
+        words[:, FINITE_WORD] = False
     words[:, _PROPOSED_K] = header.proposed_k
     words.view(np.float32)[:, _RESIDUAL_SQ] = min(header.residual_sq, _FLOAT32_MAX)
     words[:, _CHECKSUM] = _compute_checksums(words)
@@ -347,7 +314,7 @@ def validate_messages(messages_MB: np.ndarray, step: int, bucket: int, capacity:
     is_wrong_M |= words[:, COUNT_WORD] > capacity
     for row in is_wrong_M.nonzero()[0]:
         _check_message(words[row], int(checksums_M[row]), step, bucket, capacity)
-    return bool(words[:, FINITE_WORD].all())
+    return bool(np.count_nonzero(words[:, FINITE_WORD]) == len(words))  # faster than `all`
 
 
 def sum_headers(messages_MB: np.ndarray) -> tuple[float, float]:

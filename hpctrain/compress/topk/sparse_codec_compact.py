@@ -18,7 +18,6 @@ from hpctrain.compress.topk.select import SparseEntries
 from hpctrain.compress.topk.select_gpu import SparseRows
 from hpctrain.compress.topk.sparse_codec import (
     COUNT_WORD,
-    FINITE_WORD,
     SparseEncoding,
     SparseMessageBuffer,
     count_index_planes,
@@ -106,15 +105,14 @@ class CompactMessageBuffer(SparseMessageBuffer):
         super().__init__(memory, codec.n, codec.capacity, codec.coding)
         self._codec = codec
 
-    def _encode_body(self, entries: SparseEntries, *, finite: bool) -> np.ndarray:
+    def _encode_body(self, entries: SparseEntries) -> np.ndarray:
         counts_1 = np.array([len(entries.indices_K)])
         ragged = RaggedEntries(counts_1, entries.indices_K, entries.values_K)
         message_1B, sent_K = self._codec.encode(ragged)
         self._message[:] = message_1B[0]
-        self._header_ints[FINITE_WORD] &= finite
         return sent_K
 
-    def _decode_body(self) -> tuple[np.ndarray, np.ndarray]:
+    def decode(self) -> tuple[np.ndarray, np.ndarray]:
         _, indices_K, values_K = self._codec.decode(self._message[None])
         return indices_K, values_K[:0] if self.coding.value == "none" else values_K
 

@@ -27,7 +27,7 @@ class BucketBundles:
         overlaps: False if no bucket can start during the backward pass.
 
     Attributes:
-        phases: The communicators for `SparseCollective.exchange`.
+        phases: The communicators for `ShardStep.phases`.
         last: The buckets of this step's bundle so far, in the order in which they became ready.
     """
 

@@ -25,20 +25,15 @@ threshold, and values may be sent in half precision.
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator
 
 import numpy as np
 
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
-from hpctrain.compress.topk.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-)
+from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries
+from hpctrain.compress.topk.sparse_codec import SparseEncoding, validate_messages
 from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
+from hpctrain.exchange.topk.sparse_collective import ShardStep, SparseCollective, SparseTask
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
 
 class DisjointPartitionTopk(SparseCollective):
@@ -76,73 +71,74 @@ class DisjointPartitionTopk(SparseCollective):
         value_bytes = self._value_coding.message_nbytes(n, k_part)
         self._all_indices = self._inbox[: size * index_bytes]
         self._sums = self._inbox[size * index_bytes : size * (index_bytes + value_bytes)]
-        self._index_slots = split_into_slots(self._all_indices, size, n, k_part, self._index_coding)
-        self._sum_slots = split_into_slots(self._sums, size, n, k_part, self._value_coding)
+        index_layout = (n, k_part, self._index_coding)
+        value_layout = (n, k_part, self._value_coding)
+        self._index_slots = split_into_slots(self._all_indices, size, *index_layout)
+        self._sum_slots = split_into_slots(self._sums, size, *value_layout)
         if self._rank is not None:
             self._local_indices = np.zeros(index_bytes, np.uint8)
             self._local_sums = np.zeros(value_bytes, np.uint8)
             self._values, self._received = np.zeros((2, size * value_bytes), np.uint8)
+            (self._own_index_slot,) = split_into_slots(self._local_indices, 1, *index_layout)
+            (self._own_sum_slot,) = split_into_slots(self._local_sums, 1, *value_layout)
+            self._value_slots = split_into_slots(self._values, size, *value_layout)
+            self._received_slots = split_into_slots(self._received, size, *value_layout)
 
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
+    def exchange(self, current: ShardStep) -> SparseTask:
         """All-gather each node's top-k indices, then sum all gradients at them. Collective."""
         assert self._rank is not None
+        step = current.step
+        feedback = current.feedback
         size = self._size
-        n = self._n
         k_part = self._k
         # Round 1: all-gather the indices that each sender selects in its partition.
         start, stop = self._bounds[(self._rank + step) % size]
         yield from feedback.prefetch_topk(k_part, start, stop)
-        finite = feedback.compute_accumulator()
-        picked = feedback.select_topk(selector, k_part, start, stop) if finite else NO_ENTRIES
-        header = SparseMessageHeader(finite, feedback.residual_norm_sq, wanted)
-        (out_slot,) = split_into_slots(self._local_indices, 1, n, k_part, self._index_coding)
-        out_slot.encode(step, bucket, picked, header)
-        yield phases[0].iallgather(self._local_indices, self._all_indices)
-        decoded = [slot.decode(step, bucket) for slot in self._index_slots]
-        outcome = CombinedHeader.combine([header for header, _, _ in decoded])
+        current.finite = feedback.compute_accumulator()
+        picked = NO_ENTRIES
+        if current.finite:
+            picked = feedback.select_topk(current.selector, k_part, start, stop)
+        self._own_index_slot.encode(picked)
+        current.seal(self._local_indices[None])
+        yield current.phases[0].iallgather(self._local_indices, self._all_indices)
+        current.validate(self._all_indices, len(self._local_indices), k_part)
+        outcome = current.combine(self._all_indices.reshape(size, -1))
         if not outcome.finite:
             return outcome
         # Round 2: send every sender the local values at the indices that the receiver selected.
-        starts = [self._selection_partition_offset(sender, step) for sender in range(size)]
-        chosen = [first + indices for first, (_, indices, _) in zip(starts, decoded, strict=True)]
+        chosen = self._decode_chosen_indices(step)
         all_indices = np.concatenate(chosen)
         yield from feedback.prefetch_values_at_indices(all_indices)
         ends = np.cumsum([len(indices) for indices in chosen])
         values = np.split(feedback.accumulator_values_at(all_indices), ends[:-1])
-        slots = split_into_slots(self._values, size, n, k_part, self._value_coding)
-        for slot, indices, values_K in zip(slots, chosen, values, strict=True):
-            entries = SparseEntries(indices, values_K)
-            feedback.subtract_sent_values(indices, slot.encode(step, bucket, entries, header))
-        yield phases[1].ialltoall(self._values, self._received)
+        for slot, indices, values_K in zip(self._value_slots, chosen, values, strict=True):
+            feedback.subtract_sent_values(indices, slot.encode(SparseEntries(indices, values_K)))
+        current.seal(self._values.reshape(size, -1))
+        yield current.phases[1].ialltoall(self._values, self._received)
+        current.validate(self._received, len(self._local_sums), k_part)
         # Round 3: all-gather the sums, and keep their rounding error in the residual.
         total = np.zeros(len(chosen[self._rank]), np.float32)
-        for slot in split_into_slots(self._received, size, n, k_part, self._value_coding):
-            _, _, summand = slot.decode(step, bucket)
+        for slot in self._received_slots:
+            _, summand = slot.decode()
             total += summand
-        (out_slot,) = split_into_slots(self._local_sums, 1, n, k_part, self._value_coding)
-        rounded = out_slot.encode(step, bucket, SparseEntries(chosen[self._rank], total), header)
+        rounded = self._own_sum_slot.encode(SparseEntries(chosen[self._rank], total))
+        current.seal(self._local_sums[None])
         feedback.subtract_sent_values(chosen[self._rank], rounded - total)
-        yield phases[2].iallgather(self._local_sums, self._sums)
+        yield current.phases[2].iallgather(self._local_sums, self._sums)
         return outcome
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        for messages in (self._all_indices, self._sums):
+            validate_messages(messages.reshape(self._size, -1), step, bucket, self._k)
+        for indices, slot in zip(self._decode_chosen_indices(step), self._sum_slots, strict=True):
+            _, sums = slot.decode()
+            yield indices, sums
+
+    def _decode_chosen_indices(self, step: int) -> list[np.ndarray]:
+        """Return the indices of the shard that each sender has selected at this step."""
+        chosen = []
         for sender, slot in enumerate(self._index_slots):
-            _, positions, _ = slot.decode(step, bucket)
-            _, _, sums = self._sum_slots[sender].decode(step, bucket)
-            yield self._selection_partition_offset(sender, step) + positions, sums
-
-    def _selection_partition_offset(self, sender: int, step: int) -> int:
-        """Return where the part of the vector begins in which a node selects top-k at this step.
-
-        The parts rotate among the nodes (senders) from step to step.
-        """
-        start, _ = self._bounds[(sender + step) % self._size]
-        return start
+            start, _ = self._bounds[(sender + step) % self._size]  # the parts rotate
+            positions, _ = slot.decode()
+            chosen.append(start + positions)
+        return chosen

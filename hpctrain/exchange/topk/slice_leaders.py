@@ -20,21 +20,19 @@ Shapes: M nodes and slices, G groups, L led slices, K entries, B bytes of a mess
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedSparseCodec
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, MessageHeaders
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, ShardStep, SparseTask
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.transport.bundled_transfers import send_rows
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 
 if TYPE_CHECKING:
@@ -86,18 +84,18 @@ class SliceLeaders:
         self,
         results: np.ndarray,
         inbox: np.ndarray,
-        headers: MessageHeaders,
+        current: ShardStep,
         codec: RaggedSparseCodec | BatchedSparseCodec,
     ) -> CombinedHeader:
         """Validate the result of `run_hops`, put it into the inbox, and sum its headers. Local."""
         assert self.routes is not None
-        headers.validate(results, codec.nbytes, codec.capacity)
+        current.validate(results, codec.nbytes, codec.capacity)
         inbox[: results.size] = results.reshape(-1)
         if self.gathers:
             # Each node's statistics must count once, so they are read from the slice that it owns.
             results_MGB = results.reshape(len(results), self.n_groups, -1)
             results = results_MGB[np.arange(len(results)), self.routes.group_of]
-        return headers.combine(results)
+        return current.combine(results)
 
     def inbox_bytes(self, n: int, size: int, coding: SparseEncoding, k: int) -> int:
         """Return the bytes of all results for a shard of n elements, on `size` nodes."""
@@ -142,24 +140,14 @@ class SliceLeaderCollective(SparseReduceScatter):
     def _partition_among_senders(self) -> None:
         self._hold_parts(self._leaders.led_slices(self._rank), torch.device("cpu"))
 
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
-        headers = MessageHeaders(step, bucket, feedback, wanted)
-
+    def exchange(self, current: ShardStep) -> SparseTask:
         def sum_and_select(received: np.ndarray, rows: slice, is_first: bool) -> _Rows:
             if is_first:
-                self._begin_residual(feedback)
-            self._add_messages(received, self._scatter if is_first else self._gather, rows, headers)
+                self._begin_residual(current.feedback)
+            self._add_messages(received, self._scatter if is_first else self._gather, rows, current)
             yield from ()  # only a GPU has to wait here
-            return self._encode_largest_sums(rows, feedback, selector, headers)
+            return self._encode_largest_sums(rows, current)
 
-        messages_MB = self._encode_for_owners(feedback, selector, headers)
+        messages_MB = self._encode_for_owners(current)
         results = yield from self._leaders.run_hops(messages_MB, sum_and_select)
-        return self._leaders.store_results(results, self._inbox, headers, self._gather)
+        return self._leaders.store_results(results, self._inbox, current, self._gather)

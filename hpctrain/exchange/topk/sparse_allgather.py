@@ -13,19 +13,13 @@ Source: Alistarh et al. 2018 (arXiv 1809.10505, Algorithm 1, TopK SGD), with err
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator
 
 import numpy as np
 
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
-from hpctrain.compress.topk.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-)
+from hpctrain.compress.topk.sparse_codec import SparseEncoding, validate_messages
 from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.exchange.topk.sparse_collective import ShardStep, SparseCollective, SparseTask
 
 
 class SparseAllgather(SparseCollective):
@@ -44,35 +38,26 @@ class SparseAllgather(SparseCollective):
         # All messages have room for k elements, so the senders need not exchange their sizes.
         nbytes = self._coding.message_nbytes(self._n, k)
         self._received = self._inbox[: self._size * nbytes]
+        self._received_MB = self._received.reshape(self._size, nbytes)
         self._outbox = np.zeros(nbytes, np.uint8)
         layout = (self._n, k, self._coding, self._kernel)
         self._slots = split_into_slots(self._received, self._size, *layout)
         (self._out_slot,) = split_into_slots(self._outbox, 1, *layout)
 
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
+    def exchange(self, current: ShardStep) -> SparseTask:
         """Select the k largest gradient elements, and all-gather them among the nodes. Collective.
 
         The sent values are subtracted from the error-feedback residual.
         """
+        feedback = current.feedback
         # Algorithm 1: acc <- residual + lr * d, and TopK(acc), both in one pass over the shard.
         yield from feedback.prefetch_topk(self._k)
-        entries = self._entries_to_send(feedback.select_topk(selector, self._k))
+        entries = self._entries_to_send(feedback.select_topk(current.selector, self._k))
 
-        header = SparseMessageHeader(
-            finite=entries.finite,
-            residual_sq=feedback.residual_norm_sq,
-            proposed_k=wanted,
-        )
         # After inf or NaN the message is empty, and its header tells the other senders.
-        sent_K = self._out_slot.encode(step, bucket, entries, header)
+        current.finite = entries.finite
+        sent_K = self._out_slot.encode(entries)
+        current.seal(self._outbox[None])
         if entries.finite:
             # Algorithm 1: residual <- acc - TopK(acc). Subtracting the values as they were encoded
             # also keeps their rounding errors for a later step.
@@ -80,12 +65,13 @@ class SparseAllgather(SparseCollective):
             feedback.subtract_sent_values(entries.indices_K, sent_K)
 
         # MPI_Iallgather. The messages are summed later, when `TopkExchange.apply` reads `results`.
-        yield phases[0].iallgather(self._outbox, self._received)
-        headers = [slot.decode_header(step, bucket) for slot in self._slots]
-        return CombinedHeader.combine(headers)
+        yield current.phases[0].iallgather(self._outbox, self._received)
+        current.validate(self._received, len(self._outbox), self._k)
+        return current.combine(self._received_MB)
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        validate_messages(self._received_MB, step, bucket, self._k)
         for slot in self._slots:
-            _, indices_K, values_K = slot.decode(step, bucket)
+            indices_K, values_K = slot.decode()
             self._unweigh(values_K, indices_K, self._value_weights)
             yield indices_K, values_K

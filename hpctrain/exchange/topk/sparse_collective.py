@@ -1,4 +1,4 @@
-"""The base class of top-k's sparse collectives, and the summary of their headers."""
+"""The base class of top-k's sparse collectives, what they get in a step, and what they return."""
 
 from __future__ import annotations
 
@@ -38,37 +38,36 @@ class CombinedHeader:
     proposed_k: float = 0.0
     """Mean over senders of the k that they propose for the next step; 0 without tuning."""
 
-    @classmethod
-    def combine(cls, headers: Sequence[SparseMessageHeader]) -> CombinedHeader:
-        """Combine the headers of all senders' messages into one summary. Local."""
-        return cls(
-            finite=all(header.finite for header in headers),
-            residual_sq=sum(header.residual_sq for header in headers),
-            proposed_k=sum(header.proposed_k for header in headers) / len(headers),
-        )
+
+SparseTask = Generator[AsyncOpHandle, None, CombinedHeader]
+"""A running collective, which yields the handles to wait on and returns the combined header."""
 
 
-class MessageHeaders:
-    """Writes and checks the headers of one shard's messages in one step, a matrix at a time."""
+@dataclass
+class ShardStep:
+    """What a collective needs for one shard in one step. It also writes and checks the headers."""
 
-    def __init__(self, step: int, bucket: int, feedback: AnyErrorFeedback, wanted: int) -> None:
-        self.step = step
-        self._bucket = bucket
-        self._feedback = feedback
-        self._wanted = wanted
-        self.finite = True
-        """False once inf or NaN is known; later messages pass that on to all senders."""
+    step: int
+    bucket: int
+    feedback: AnyErrorFeedback
+    selector: TopkSelector
+    proposed_k: int
+    """The k that this sender proposes for the next step."""
+    phases: Sequence[Communicator]
+    """One communicator for each round."""
+    finite: bool = True
+    """False once inf or NaN is known; later messages pass that on to all senders."""
 
     def seal(self, messages_MB: np.ndarray) -> np.ndarray:
         """Complete the headers of encoded messages, and return the messages. Local."""
-        header = SparseMessageHeader(self.finite, self._feedback.residual_norm_sq, self._wanted)
-        seal_messages(messages_MB, self.step, self._bucket, header)
+        header = SparseMessageHeader(self.finite, self.feedback.residual_norm_sq, self.proposed_k)
+        seal_messages(messages_MB, self.step, self.bucket, header)
         return messages_MB
 
     def validate(self, inbox: np.ndarray, nbytes: int, capacity: int) -> None:
         """Check received messages of `nbytes` each, and note any inf or NaN. Local."""
         messages_MB = inbox.reshape(-1, nbytes)
-        self.finite = validate_messages(messages_MB, self.step, self._bucket, capacity)
+        self.finite = validate_messages(messages_MB, self.step, self.bucket, capacity)
 
     def combine(self, messages_MB: np.ndarray) -> CombinedHeader:
         """Return the summary of validated messages, one from each sender. Local."""
@@ -159,21 +158,11 @@ class SparseCollective(ABC):
         """Set k, the number of gradient elements sent per step; it must be equal on all nodes."""
 
     @abstractmethod
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
+    def exchange(self, current: ShardStep) -> SparseTask:
         """Select the k largest gradient elements, and sum them across the nodes. Collective.
 
-        The sent values are subtracted from the error-feedback residual.
-
-        It yields handles to wait on, and leaves the results in the inbox. `wanted` is the k that
-        this sender proposes for the next step, and `phases` has one communicator per round.
+        The sent values are subtracted from the error-feedback residual, and the results are left in
+        the inbox.
         """
 
     @abstractmethod

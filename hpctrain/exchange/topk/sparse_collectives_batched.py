@@ -25,8 +25,6 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback, numpy_to_device
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.compress.topk.select_gpu import (
     SparseRows,
     find_topk_indices,
@@ -41,43 +39,11 @@ from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
-from hpctrain.exchange.topk.sparse_collective import (
-    CombinedHeader,
-    MessageHeaders,
-    SparseCollective,
-)
-from hpctrain.exchange.topk.sparse_reduce_scatter import (
-    SparseReduceScatter,
-    scatter_capacity,
-)
+from hpctrain.exchange.topk.sparse_collective import ShardStep, SparseCollective, SparseTask
+from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter, scatter_capacity
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy, empty_host_buffer, pinned_copy
-
-_Exchange = Generator[AsyncOpHandle, None, CombinedHeader]
-
-
-class MessageRounds(MessageHeaders):
-    """Sends the messages of one shard's consecutive rounds in one step."""
-
-    def send(
-        self,
-        collective: Callable[[np.ndarray, np.ndarray], AsyncOpHandle],
-        codec: BatchedSparseCodec,
-        messages_MB: Tensor,
-        inbox: np.ndarray,
-    ) -> _Exchange:
-        """Copy messages to the host, exchange them, and validate the received ones. Collective."""
-        outbox_MB = yield from self.seal_on_host(messages_MB)
-        yield collective(outbox_MB.reshape(-1), inbox)
-        self.validate(inbox, codec.nbytes, codec.capacity)
-        return self.combine(inbox.reshape(-1, codec.nbytes))
-
-    def seal_on_host(self, messages_MB: Tensor) -> Generator[AsyncOpHandle, None, np.ndarray]:
-        """Return encoded messages on the host, with complete headers. Local."""
-        copy = AsyncHostCopy(messages_MB)
-        yield copy
-        return self.seal(copy.wait_and_get_tensor().numpy())
 
 
 class BatchedSparseCollective(SparseCollective):
@@ -100,17 +66,9 @@ class BatchedSparseCollective(SparseCollective):
         self._device = device
         super().__init__(n, size, coding, inbox, me)
 
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> _Exchange:
-        assert isinstance(feedback, GpuErrorFeedback)
-        return self._run_rounds(MessageRounds(step, bucket, feedback, wanted), feedback, phases)
+    def exchange(self, current: ShardStep) -> SparseTask:
+        assert isinstance(current.feedback, GpuErrorFeedback)
+        return self._run_rounds(current, current.feedback)
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         indices_SMC, values_SMC = self._decode_results([self._inbox], step)
@@ -142,9 +100,7 @@ class BatchedSparseCollective(SparseCollective):
             vector_N.index_add_(0, indices_K, values_K, alpha=sign)
 
     @abstractmethod
-    def _run_rounds(
-        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
-    ) -> _Exchange:
+    def _run_rounds(self, current: ShardStep, feedback: GpuErrorFeedback) -> SparseTask:
         """Select and exchange the elements, and leave the results in the inbox. Collective."""
 
     @abstractmethod
@@ -186,16 +142,14 @@ class GpuSparseAllgather(BatchedSparseCollective):
     def set_count(self, k: int) -> None:
         self._codec = BatchedSparseCodec(self._n, k, self._coding)
 
-    def _run_rounds(
-        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
-    ) -> _Exchange:
+    def _run_rounds(self, current: ShardStep, feedback: GpuErrorFeedback) -> SparseTask:
         codec = self._codec
         acc_N = feedback.device_accumulator()
         largest = select_topk_row(acc_N, codec.capacity, feedback.device_scores())
         message_1B, sent_1C = _encode(codec, largest, self._weights_at(largest.indices_MC))
         feedback.subtract_sent_rows(largest, sent_1C)
         inbox = self._messages_in(self._inbox, codec)
-        return (yield from rounds.send(phases[0].iallgather, codec, message_1B, inbox))
+        return (yield from _send(current, current.phases[0].iallgather, codec, message_1B, inbox))
 
     def _decode_results(self, inboxes: Sequence[np.ndarray], step: int) -> tuple[Tensor, Tensor]:
         rows = self._decode(self._codec, inboxes)
@@ -217,15 +171,14 @@ class BatchedSparseReduceScatter(BatchedSparseCollective, HoldsPartialSums):
         self._scatter = BatchedSparseCodec(n, scatter_capacity(n, self._size, k), self._coding)
         self._gather = BatchedSparseCodec(n, math.ceil(k / self._size), self._coding)
 
-    def _run_rounds(
-        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
-    ) -> _Exchange:
+    def _run_rounds(self, current: ShardStep, feedback: GpuErrorFeedback) -> SparseTask:
         messages_MB = self._encode_for_owners(feedback)
         received = np.empty(messages_MB.numel(), np.uint8)
-        yield from rounds.send(phases[0].ialltoall, self._scatter, messages_MB, received)
+        first, second = current.phases[:2]
+        yield from _send(current, first.ialltoall, self._scatter, messages_MB, received)
         message_1B = self._sum_and_encode_largest(received, feedback)
         inbox = self._messages_in(self._inbox, self._gather)
-        return (yield from rounds.send(phases[1].iallgather, self._gather, message_1B, inbox))
+        return (yield from _send(current, second.iallgather, self._gather, message_1B, inbox))
 
     def _weigh_parts(
         self, sums: Tensor, parts: Sequence[int], weights: SelectionWeights | None
@@ -323,16 +276,14 @@ class GpuSliceLeaders(BatchedSparseReduceScatter):
     def _partition_among_senders(self) -> None:
         self._hold_parts(self._leaders.led_slices(self._rank), self._device)
 
-    def _run_rounds(
-        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
-    ) -> _Exchange:
+    def _run_rounds(self, current: ShardStep, feedback: GpuErrorFeedback) -> SparseTask:
         residual_LN = self._begin_residual(feedback)
 
         def sum_and_select(
             received: np.ndarray, rows: slice, is_first: bool
         ) -> Generator[AsyncOpHandle, None, np.ndarray]:
             codec = self._scatter if is_first else self._gather
-            rounds.validate(received, codec.nbytes, codec.capacity)
+            current.validate(received, codec.nbytes, codec.capacity)
             pinned = pinned_copy(torch.from_numpy(received), self._device)
             summands = codec.decode(pinned.to(self._device, non_blocking=True))
             sums_LN = residual_LN if is_first else residual_LN[rows]
@@ -343,11 +294,11 @@ class GpuSliceLeaders(BatchedSparseReduceScatter):
             largest = select_topk_in_rows(sums_LN, self._gather.capacity, scores_LN)
             messages, sent = _encode(self._gather, largest, self._weights_in_parts(largest, parts))
             _add_to_rows(sums_LN, largest.indices_MC, -sent)
-            return (yield from rounds.seal_on_host(messages))
+            return (yield from _seal_on_host(current, messages))
 
-        messages_MB = yield from rounds.seal_on_host(self._encode_for_owners(feedback))
+        messages_MB = yield from _seal_on_host(current, self._encode_for_owners(feedback))
         results = yield from self._leaders.run_hops(messages_MB, sum_and_select)
-        return self._leaders.store_results(results, self._inbox, rounds, self._gather)
+        return self._leaders.store_results(results, self._inbox, current, self._gather)
 
 
 class GpuDisjointPartitionTopk(BatchedSparseCollective):
@@ -363,24 +314,23 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         self._value_codec = BatchedSparseCodec(n, k_part, replace(self._coding, index="none"))
         self._sums_start = self._size * self._index_codec.nbytes
 
-    def _run_rounds(
-        self, rounds: MessageRounds, feedback: GpuErrorFeedback, phases: Sequence[Communicator]
-    ) -> _Exchange:
+    def _run_rounds(self, current: ShardStep, feedback: GpuErrorFeedback) -> SparseTask:
         assert self._rank is not None
         acc_N = feedback.device_accumulator()
-        message_1B = self._encode_selected_indices(feedback, rounds.step)
+        message_1B = self._encode_selected_indices(feedback, current.step)
         inbox = self._messages_in(self._inbox, self._index_codec)
-        yield from rounds.send(phases[0].iallgather, self._index_codec, message_1B, inbox)
+        first, second, third = current.phases[:3]
+        yield from _send(current, first.iallgather, self._index_codec, message_1B, inbox)
 
         codec = self._value_codec
         chosen = self._decode(self._index_codec, [inbox])
-        indices_MC = self._to_indices(chosen.indices_MC, rounds.step)
+        indices_MC = self._to_indices(chosen.indices_MC, current.step)
         values_MC = acc_N[indices_MC].where(chosen.valid_MC, 0.0)
         chosen = SparseRows(indices_MC, values_MC, chosen.valid_MC)
         messages_MB, sent_MC = codec.encode(chosen)
         feedback.subtract_sent_rows(chosen, sent_MC)
         received = np.empty(messages_MB.numel(), np.uint8)
-        yield from rounds.send(phases[1].ialltoall, codec, messages_MB, received)
+        yield from _send(current, second.ialltoall, codec, messages_MB, received)
 
         own = slice(self._rank, self._rank + 1)
         total_1C = self._decode(codec, [received]).values_MC.sum(0, keepdim=True)
@@ -389,7 +339,7 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         # This keeps the sum's rounding error in the residual.
         feedback.subtract_sent_rows(sums, rounded_1C - total_1C)
         inbox = self._messages_in(self._inbox[self._sums_start :], codec)
-        return (yield from rounds.send(phases[2].iallgather, codec, message_1B, inbox))
+        return (yield from _send(current, third.iallgather, codec, message_1B, inbox))
 
     def _encode_selected_indices(self, feedback: GpuErrorFeedback, step: int) -> Tensor:
         """Return a message with the indices of the largest elements in this sender's partition."""
@@ -416,6 +366,29 @@ class GpuDisjointPartitionTopk(BatchedSparseCollective):
         # As in `shard_bounds`, the first `n_longer` parts have one more element.
         starts_M1 = parts_M1.clamp(max=n_longer).add_(parts_M1, alpha=length)
         return (positions_MC + starts_M1).clamp_(max=self._n - 1)
+
+
+def _send(
+    current: ShardStep,
+    collective: Callable[[np.ndarray, np.ndarray], AsyncOpHandle],
+    codec: BatchedSparseCodec,
+    messages_MB: Tensor,
+    inbox: np.ndarray,
+) -> SparseTask:
+    """Copy messages to the host, exchange them, and validate the received ones. Collective."""
+    outbox_MB = yield from _seal_on_host(current, messages_MB)
+    yield collective(outbox_MB.reshape(-1), inbox)
+    current.validate(inbox, codec.nbytes, codec.capacity)
+    return current.combine(inbox.reshape(-1, codec.nbytes))
+
+
+def _seal_on_host(
+    current: ShardStep, messages_MB: Tensor
+) -> Generator[AsyncOpHandle, None, np.ndarray]:
+    """Return encoded messages on the host, with complete headers. Local."""
+    copy = AsyncHostCopy(messages_MB)
+    yield copy
+    return current.seal(copy.wait_and_get_tensor().numpy())
 
 
 def _add_to_rows(matrix_LN: Tensor, columns: Tensor, values: Tensor) -> None:

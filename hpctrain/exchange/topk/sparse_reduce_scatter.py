@@ -21,22 +21,20 @@ Shapes: M senders, L parts that this rank sums, N elements of a part, K entries,
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Iterator
 
 import numpy as np
 import torch
 
 from hpctrain.compress.kernel_threads import concatenate_parts
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector, mark_topk
+from hpctrain.compress.topk.select import mark_topk
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition, HoldsPartialSums
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, MessageHeaders
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.exchange.topk.sparse_collective import ShardStep, SparseTask
 
 
 class SparseReduceScatter(HoldsPartialSums):
@@ -68,32 +66,23 @@ class SparseReduceScatter(HoldsPartialSums):
         self._scatter = make_ragged_codec(n, capacity, self._coding, self._kernel)
         self._gather = make_ragged_codec(n, math.ceil(k / self._size), self._coding, self._kernel)
 
-    def exchange(
-        self,
-        step: int,
-        bucket: int,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        wanted: int,
-        phases: Sequence[Communicator],
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
+    def exchange(self, current: ShardStep) -> SparseTask:
         """Reduce-scatter the k largest gradient elements, then all-gather the largest sums.
 
         Each element goes to its owner, the node or rank that sums that index. Collective.
         """
-        headers = MessageHeaders(step, bucket, feedback, wanted)
-        yield from feedback.prefetch_topk(self._k)
-        messages_MB = self._encode_for_owners(feedback, selector, headers)
+        yield from current.feedback.prefetch_topk(self._k)
+        messages_MB = self._encode_for_owners(current)
         received_MB = np.empty_like(messages_MB)
-        yield phases[0].ialltoall(messages_MB.reshape(-1), received_MB.reshape(-1))
+        yield current.phases[0].ialltoall(messages_MB.reshape(-1), received_MB.reshape(-1))
 
-        self._begin_residual(feedback)
-        self._add_messages(received_MB, self._scatter, slice(None), headers)
-        message_1B = self._encode_largest_sums(slice(None), feedback, selector, headers)
+        self._begin_residual(current.feedback)
+        self._add_messages(received_MB, self._scatter, slice(None), current)
+        message_1B = self._encode_largest_sums(slice(None), current)
         inbox = self._inbox[: self._size * self._gather.nbytes]
-        yield phases[1].iallgather(message_1B.reshape(-1), inbox)
-        headers.validate(inbox, self._gather.nbytes, self._gather.capacity)
-        return headers.combine(inbox.reshape(self._size, -1))
+        yield current.phases[1].iallgather(message_1B.reshape(-1), inbox)
+        current.validate(inbox, self._gather.nbytes, self._gather.capacity)
+        return current.combine(inbox.reshape(self._size, -1))
 
     def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         shape = (self._size, self._results_per_part, self._gather.nbytes)
@@ -103,12 +92,11 @@ class SparseReduceScatter(HoldsPartialSums):
             self._unweigh(values_K, indices_K, self._value_weights)
             yield indices_K, values_K
 
-    def _encode_for_owners(
-        self, feedback: AnyErrorFeedback, selector: TopkSelector, headers: MessageHeaders
-    ) -> np.ndarray:
+    def _encode_for_owners(self, current: ShardStep) -> np.ndarray:
         """Return the top k as one message for each owner, and subtract what the messages hold."""
-        entries = self._entries_to_send(feedback.select_topk(selector, self._k))
-        headers.finite = entries.finite
+        feedback = current.feedback
+        entries = self._entries_to_send(feedback.select_topk(current.selector, self._k))
+        current.finite = entries.finite
         indices_K, by_part = self._partition.split(entries, self._kernel)
         if by_part.counts_M.max() > self._scatter.capacity:
             weights = None if self._value_weights else feedback.weights  # or already applied
@@ -116,7 +104,7 @@ class SparseReduceScatter(HoldsPartialSums):
         messages_MB, sent_K = self._scatter.encode(by_part)
         self._unweigh(sent_K, indices_K, self._value_weights)
         feedback.subtract_sent_values(indices_K, sent_K)
-        return headers.seal(messages_MB)
+        return current.seal(messages_MB)
 
     @np.errstate(over="ignore")
     def _trim_overfull_parts(
@@ -137,30 +125,24 @@ class SparseReduceScatter(HoldsPartialSums):
         return indices_K[is_kept_K], RaggedEntries(counts_M, *trimmed)
 
     def _add_messages(
-        self, received: np.ndarray, codec: RaggedSparseCodec, rows: slice, headers: MessageHeaders
+        self, received: np.ndarray, codec: RaggedSparseCodec, rows: slice, current: ShardStep
     ) -> None:
         """Add messages to these rows of the (L, N) residual, equally many to each, in order."""
-        headers.validate(received, codec.nbytes, codec.capacity)
+        current.validate(received, codec.nbytes, codec.capacity)
         summands = codec.decode(received)
         held = self._list_held(rows)
         edges = summands.edges[:: len(received) // len(held)]
         for row, start, stop in zip(held, edges[:-1], edges[1:], strict=True):
             self._add_to_part(*row, summands.positions_K[start:stop], summands.values_K[start:stop])
 
-    def _encode_largest_sums(
-        self,
-        rows: slice,
-        feedback: AnyErrorFeedback,
-        selector: TopkSelector,
-        headers: MessageHeaders,
-    ) -> np.ndarray:
+    def _encode_largest_sums(self, rows: slice, current: ShardStep) -> np.ndarray:
         """Move the largest sums of each of these rows of the residual to a message."""
         held = self._list_held(rows)
         selections = []
         for part, sums_N in held:
-            weights = self._partition.part_weights(part, feedback.weights)
-            largest = selector.select_topk(sums_N, self._gather.capacity, weights=weights)
-            headers.finite &= largest.finite
+            weights = self._partition.part_weights(part, current.feedback.weights)
+            largest = current.selector.select_topk(sums_N, self._gather.capacity, weights=weights)
+            current.finite &= largest.finite
             entries = self._entries_to_send(largest)
             selections.append((entries.indices_K.astype(np.int64), entries.values_K))
         counts_L = np.array([len(positions_K) for positions_K, _ in selections])
@@ -169,7 +151,7 @@ class SparseReduceScatter(HoldsPartialSums):
         edges = by_row.edges
         for row, start, stop in zip(held, edges[:-1], edges[1:], strict=True):
             self._add_to_part(*row, by_row.positions_K[start:stop], -sent_K[start:stop])
-        return headers.seal(messages_LB)
+        return current.seal(messages_LB)
 
     @np.errstate(all="ignore")  # the selection reports inf and NaN
     def _add_to_part(

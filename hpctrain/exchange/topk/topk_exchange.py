@@ -54,7 +54,7 @@ from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader
+from hpctrain.exchange.topk.sparse_collective import CombinedHeader, ShardStep
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.exchange.topk.weight_shift import WeightShift
@@ -579,8 +579,8 @@ class TopkExchange(Exchange):
         proposed_k = 0
         if self._config.tune:
             proposed_k = yield from self._policy.counts.propose_topk_count(feedback)
-        phases = self._bundles.phases
-        exchange = shard.sparse.exchange(step, bucket, feedback, selector, proposed_k, phases)
+        current = ShardStep(step, bucket, feedback, selector, proposed_k, self._bundles.phases)
+        exchange = shard.sparse.exchange(current)
         xi_every = self._config.xi_every
         if xi_every and step % xi_every == 0:
             header, *xi_squares = yield from exchange_and_measure_error(

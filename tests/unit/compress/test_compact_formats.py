@@ -17,10 +17,11 @@ from hpctrain.compress.topk.sparse_codec import (
     validate_messages,
 )
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
-from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec, split_into_slots
+from hpctrain.compress.topk.sparse_codec_compact import make_ragged_codec
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
+from tests.support.sparse_message import SealedMessage
 
 COMPACT = SparseEncoding("elias_fano", "log4")
 HEADER = SparseMessageHeader(finite=True, residual_sq=2.5, proposed_k=7)
@@ -102,7 +103,7 @@ def test_the_gpu_writes_and_reads_the_same_bytes_without_a_wait(monkeypatch):
 def test_a_slot_combines_a_compact_format_with_any_other(index, value):
     coding = SparseEncoding(index, value)
     memory = np.full(coding.message_nbytes(200_000, 9), 255, np.uint8)
-    (slot,) = split_into_slots(memory, 1, 200_000, 9, coding, "numba")
+    slot = SealedMessage(memory, 200_000, 9, coding, "numba")
     indices_K = np.array([0, 5, 65_536, 199_999], np.uint32)
     values_K = np.array([1.0, -1.1, 1.2, -1.3], np.float32)
     sent_K = slot.encode(3, 5, SparseEntries(indices_K, values_K), HEADER)

@@ -16,11 +16,10 @@ from hpctrain.compress.topk.sparse_codec import (
     CorruptMessageError,
     IndexFormat,
     SparseEncoding,
-    SparseMessageBuffer,
     SparseMessageHeader,
     ValueFormat,
 )
-from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
+from tests.support.sparse_message import SealedMessage
 
 INDEX: tuple[IndexFormat, ...] = get_args(IndexFormat)
 VALUE: tuple[ValueFormat, ...] = get_args(ValueFormat)
@@ -38,11 +37,9 @@ def entries(n: int, count: int, seed: int = 0, scale: float = 1.0) -> SparseEntr
     return SparseEntries(indices.astype(np.uint32), values, finite=True)
 
 
-def slot_of(
-    n: int, capacity: int, coding: SparseEncoding
-) -> tuple[SparseMessageBuffer, np.ndarray]:
+def slot_of(n: int, capacity: int, coding: SparseEncoding) -> tuple[SealedMessage, np.ndarray]:
     memory = np.zeros(coding.message_nbytes(n, capacity), np.uint8)
-    return split_into_slots(memory, 1, n, capacity, coding)[0], memory
+    return SealedMessage(memory, n, capacity, coding), memory
 
 
 def worst_error(coding: SparseEncoding, values_K: np.ndarray) -> np.ndarray:

@@ -17,8 +17,8 @@ from hpctrain.compress.topk.sparse_codec import (
     validate_messages,
 )
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
-from hpctrain.compress.topk.sparse_codec_compact import split_into_slots
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
+from tests.support.sparse_message import SealedMessage
 
 N = 200_000
 CAPACITY = 21
@@ -50,7 +50,7 @@ def test_each_codec_reads_the_messages_of_the_other(index, value, scale):
     rows = make_rows(scale)
     messages_MB, sent_MC = codec.encode(rows)
     seal_messages(messages_MB.numpy(), 3, 5, HEADER)
-    slots = split_into_slots(messages_MB.numpy().ravel(), len(COUNTS), N, CAPACITY, coding)
+    slots = [SealedMessage(message, N, CAPACITY, coding) for message in messages_MB.numpy()]
     for row, (slot, count) in enumerate(zip(slots, COUNTS, strict=True)):
         header, indices_K, values_K = slot.decode(3, 5)
         assert header == HEADER
@@ -79,7 +79,7 @@ def test_the_ragged_codec_writes_the_messages_of_the_others(index, value, scale)
     np.testing.assert_array_equal(sent_K, expected_MC[rows.valid_MC])
 
     seal_messages(messages_MB, 3, 5, HEADER)
-    slots = split_into_slots(messages_MB.ravel(), len(COUNTS), N, CAPACITY, coding)
+    slots = [SealedMessage(message, N, CAPACITY, coding) for message in messages_MB]
     _, slot_indices, slot_values = zip(*(slot.decode(3, 5) for slot in slots), strict=True)
     by_slots = COUNTS, np.concatenate(slot_indices), np.concatenate(slot_values)
     for decoded in (codec.decode(messages_MB), by_slots):
