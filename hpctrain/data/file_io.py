@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timezone
+from itertools import chain
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
@@ -20,6 +21,7 @@ import numpy as np
 
 from hpctrain.data.dataset_registry import NOVELS, find_dataset_name_by_path
 from hpctrain.data.file_patterns import base_folder, list_matches
+from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import DataError
 
 COMPRESSED: dict[str, Callable[..., Any]] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
@@ -185,12 +187,12 @@ def read_spread_blocks(path: Path, n_blocks: int) -> bytes:
 
 
 def strip_bom(path: Path, start: bytes) -> bytes:
-    """Remove the UTF-8 byte-order mark, if any, from the first bytes of a text file.
+    """Remove the UTF-8 byte-order mark, if any, from the start of a file that is read by bytes.
 
     Raises:
         DataError: the mark is that of UTF-16 or UTF-32.
     """
-    if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)):
+    if find_encoding(start) in ("utf-16", "utf-32"):
         raise DataError(
             f"{path}: is UTF-16 or UTF-32, as PowerShell's > writes it, not UTF-8; convert it: "
             f"iconv -f UTF-16 -t UTF-8 {path.name} > new.txt"
@@ -336,14 +338,33 @@ class DecompressingReader:
             view[done : done + len(piece)] = np.frombuffer(piece, np.uint8)
             done += len(piece)
 
-    def iter_chunks(self) -> Iterator[bytes]:
+    def iter_chunks(self, chunk_bytes: int | None = None) -> Iterator[bytes]:
         """Yield the rest of the file in chunks.
 
         Raises:
             DataError: The file is truncated or corrupt.
         """
-        while piece := self.read():
+        while piece := self.read(chunk_bytes):
             yield piece
+
+    def iter_text(self, chunk_bytes: int | None = None) -> Iterator[str]:
+        """Yield the whole file as text, in chunks of whole characters.
+
+        Raises:
+            DataError: The file is truncated or corrupt, or is no Unicode text.
+        """
+        start = self.read(chunk_bytes)
+        chunks = chain([start], self.iter_chunks(chunk_bytes))
+        try:
+            yield from codecs.iterdecode(chunks, find_encoding(start))
+        except UnicodeDecodeError as error:
+            # `error.object` holds the decoder's input, which ends at the current offset.
+            offset = self.offset - len(error.object) + error.start
+            raise DataError(
+                f"{self.path}: not {error.encoding.upper()} at byte {offset} of the text; use "
+                'data.tokens = "byte", or convert the file, for example with '
+                f"iconv -f LATIN1 -t UTF-8 {self.path.name} > new.txt"
+            ) from error
 
     def check_at_end_of_file(self, expected: str) -> None:
         """Check that the whole file has been read.

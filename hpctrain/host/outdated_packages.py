@@ -35,14 +35,9 @@ def _read_minimum_versions() -> list[tuple[str, str]]:
         requirements = metadata.requires("hpctrain") or []
     except metadata.PackageNotFoundError:  # a source folder that is not installed
         return []
-    minimums = []
-    for requirement in requirements:
-        name = re.match(r"[\w-]+", requirement)
-        minimum = re.search(r">=([\d.]+)", requirement)
-        # A semicolon marks an extra, or a requirement of some Python versions only.
-        if name and minimum and ";" not in requirement:
-            minimums.append((name[0], minimum[1]))
-    return minimums
+    # A semicolon marks an extra, or a requirement of some Python versions only.
+    unconditional = [requirement for requirement in requirements if ";" not in requirement]
+    return re.findall(r"^([\w-]+).*>=([\d.]+)", "\n".join(unconditional), re.MULTILINE)
 
 
 def _version_numbers(version: str) -> list[int]:

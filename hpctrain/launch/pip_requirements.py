@@ -6,11 +6,11 @@ pip are refused here at once.
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
 
+from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import UsageError
 from hpctrain.runs.size_limited_read import read_with_size_limit
 
@@ -87,9 +87,8 @@ def _read_requirements(file: Path) -> str:
     except OSError as error:
         reason = f"{file}: {error.strerror}" if error.strerror else str(error)
         raise UsageError(f"--requirements {reason}") from None
-    utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return data.decode("utf-16" if utf16 else "utf-8-sig")
+        return data.decode(find_encoding(data))
     except UnicodeDecodeError as error:
         reason = f"byte {error.start} is not UTF-8. Save the file as UTF-8."
         raise UsageError(f"--requirements {file}: {reason}") from None

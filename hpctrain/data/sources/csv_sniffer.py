@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import io
 import re
 import warnings
@@ -17,6 +16,7 @@ import numpy as np
 from hpctrain.data.file_io import DecompressingReader, open_decompressed
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.chunked_text_reader import iter_size_checked_chunks
+from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import ConfigError, DataError
 
 MAX_COLUMNS = 100_000
@@ -114,7 +114,7 @@ def _choose_options(
 
     if start.startswith(_ARCHIVES):
         raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
-    encoding = options.get("encoding", _encoding_from_bom(start))
+    encoding = options.get("encoding", find_encoding(start))
     lines = _read_first_lines(path, start, encoding)
     sniffed = _infer_read_csv_options(path, lines, options.get("sep", options.get("delimiter")))
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
@@ -172,12 +172,6 @@ def check_column_count(path: Path, n_columns: int) -> None:
             f"{path}: has {n_columns:,} columns, and the limit is {MAX_COLUMNS:,}; convert it to "
             '.npy or HDF5 and use data.kind = "arrays"'
         )
-
-
-def _encoding_from_bom(raw: bytes) -> str:
-    if raw.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
-        return "utf-32"
-    return "utf-16" if raw.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
 
 
 def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:

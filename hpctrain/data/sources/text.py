@@ -38,8 +38,8 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
     Collective over the node.
 
     Raises:
-        DataError: a file is missing, corrupt, too short or not UTF-8, or the validation text has
-            a character that the training text lacks.
+        DataError: a file is missing, corrupt, too short or no Unicode text, or the validation text
+            has a character that the training text lacks.
     """
     if config.has_token_ids:
         return _load_token_ids(config, node, seed)

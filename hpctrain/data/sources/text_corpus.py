@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -32,6 +31,7 @@ class ChunkedTextCorpus:
     path: Path
     by_character: bool
     chunks: list[bytes]
+    """The file's bytes; at character level, whole characters in UTF-8."""
     count: int = 0
     """Number of tokens: bytes or characters."""
     first_position: dict[int, int] = field(default_factory=dict)
@@ -42,14 +42,14 @@ class ChunkedTextCorpus:
         """Read and decompress a text file, count its tokens and collect its characters.
 
         Raises:
-            DataError: the file is corrupt, or not UTF-8 where characters are asked for.
+            DataError: the file is corrupt, or no Unicode text where characters are asked for.
         """
         with DecompressingReader(path) as stream:
-            corpus = cls(path, by_character, list(stream.iter_chunks()))
-        if corpus.chunks:
-            # This also rejects UTF-16. A text that is read by bytes keeps its byte-order mark.
-            plain = strip_bom(path, corpus.chunks[0])
-            corpus.chunks[0] = plain if by_character else corpus.chunks[0]
+            if by_character:
+                chunks = [text.encode() for text in stream.iter_text()]
+            elif chunks := list(stream.iter_chunks()):
+                strip_bom(path, chunks[0])  # only to refuse UTF-16: the bytes stay as they are
+        corpus = cls(path, by_character, chunks)
         present = np.zeros(_CODE_POINTS if by_character else 0, bool)
         for codes in corpus._decode_chunks(corpus.chunks):
             if by_character:
@@ -85,27 +85,11 @@ class ChunkedTextCorpus:
 
     def _decode_chunks(self, chunks: Iterator[bytes] | list[bytes]) -> Iterator[np.ndarray]:
         """Convert each chunk of text to an array of bytes (uint8) or code points (uint32)."""
-        decoder = codecs.getincrementaldecoder("utf-8")()
-        offset = 0
         for chunk in chunks:
-            pending = len(decoder.getstate()[0])  # the bytes of an unfinished character
-            if not self.by_character or (pending == 0 and chunk.isascii()):
+            if not self.by_character or chunk.isascii():
                 yield np.frombuffer(chunk, np.uint8)
             else:
-                try:
-                    text = decoder.decode(chunk)
-                except UnicodeDecodeError as error:
-                    raise self._invalid_utf8_error(offset - pending + error.start) from error
-                yield np.frombuffer(text.encode("utf-32-le"), np.uint32)
-            offset += len(chunk)
-        if decoder.getstate()[0]:  # the file ends inside a character
-            raise self._invalid_utf8_error(offset - len(decoder.getstate()[0]))
-
-    def _invalid_utf8_error(self, offset: int) -> DataError:
-        return DataError(
-            f'{self.path}: not UTF-8 at byte {offset} of the text; use data.tokens = "byte", or '
-            "convert the file"
-        )
+                yield np.frombuffer(chunk.decode().encode("utf-32-le"), np.uint32)
 
 
 class CharVocabulary:

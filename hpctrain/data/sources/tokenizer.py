@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import codecs
 from collections.abc import Iterator
 from dataclasses import dataclass
 from importlib import import_module
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from hpctrain.data.file_io import DecompressingReader, strip_bom
+from hpctrain.data.file_io import DecompressingReader
 from hpctrain.errors import BackendError, DataError
 
 _CHUNK_BYTES = 1 << 20
@@ -64,7 +64,7 @@ class TokenizedText:
         """Tokenize a file as one running text, without adding special tokens.
 
         Raises:
-            DataError: the file is corrupt or not UTF-8.
+            DataError: the file is corrupt or no Unicode text.
         """
         pieces = [
             np.array(tokenizer.encode(text, add_special_tokens=False, verbose=False), np.uint32)
@@ -85,22 +85,11 @@ class TokenizedText:
 
 
 def _iter_text_chunks(path: Path) -> Iterator[str]:
-    """Yield a UTF-8 file's text in chunks that end after a newline, or else before a space."""
-    decoder = codecs.getincrementaldecoder("utf-8")()
+    """Yield a file's text in chunks that end after a newline, or else before a space."""
     rest = ""
     with DecompressingReader(path) as stream:
-        block = strip_bom(path, stream.read(_CHUNK_BYTES))
-        while block:
-            following = stream.read(_CHUNK_BYTES)
-            try:
-                text = rest + decoder.decode(block, final=not following)
-            except UnicodeDecodeError as error:
-                # `error.object` holds the decoder's input, which ends where `following` begins.
-                offset = stream.offset - len(following) - len(error.object) + error.start
-                raise DataError(
-                    f"{path}: not UTF-8 at byte {offset} of the text; convert the file, for "
-                    f"example with iconv -f LATIN1 -t UTF-8 {path.name} > new.txt"
-                ) from error
+        for block, following in pairwise(chain(stream.iter_text(_CHUNK_BYTES), [""])):
+            text = rest + block
             end = len(text)
             if following and "\n" in text:
                 end = text.rfind("\n") + 1
@@ -108,4 +97,3 @@ def _iter_text_chunks(path: Path) -> Iterator[str]:
                 end = text.rfind(" ")
             yield text[:end]
             rest = text[end:]
-            block = following

@@ -42,6 +42,8 @@ SAVED = {
     "byte-order mark": ("\ufeff" + PLAIN, {}),
     "Windows lines": (PLAIN.replace("\n", "\r\n"), {}),
     "UTF-16": (PLAIN.encode("utf-16"), {}),
+    "UTF-16 without a mark": (PLAIN.encode("utf-16-le"), {}),
+    "UTF-32": (PLAIN.encode("utf-32"), {}),
     "numbers of rows": ("," + NAMES + format_rows("{0},{1},{2},{3}\n"), {}),
     "quoted": (NAMES + format_rows('"{1}","{2}","{3}"\n'), {}),
     "thousands": (NAMES + format_rows('{1},{2},"{3:,.2f}"\n'), {"options": {"thousands": ","}}),
@@ -283,7 +285,8 @@ def test_one_number_that_equals_a_sum_makes_no_totals_row(tmp_path):
         (NAMES + "1,?,2\n" + format_rows("{1},old,{3}\n"), r'age holds "\?", among words'),
         ("size;price\n1;950\n2;1.200\n3;1.450\n", r"1\.200, which can be read in two ways"),
         (f"```csv\n{PLAIN}```\n", "Markdown code fence"),
-        (PLAIN.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        (("π" + PLAIN).encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        (PLAIN.replace("size", "Größe").encode("cp1252"), 'encoding = "cp1252"'),
         ("", "is empty"),
     ],
 )

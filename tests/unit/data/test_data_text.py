@@ -133,15 +133,20 @@ def test_characters_beyond_the_training_limit_are_still_valid_in_the_test_file(t
     assert load(config).spec.n_outputs == len("abc x")
 
 
-def test_a_byte_order_mark_is_skipped_and_utf_16_is_refused(tmp_path):
-    (tmp_path / "a.txt").write_text("abc " * 50, encoding="utf-8-sig")
-    assert (
-        load(Text(root=str(tmp_path), train="a.txt", tokens="char", context=4)).spec.n_outputs == 4
-    )
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_every_unicode_encoding_gives_the_same_characters(tmp_path, monkeypatch, encoding):
+    monkeypatch.setattr(file_io, "CHUNK_BYTES", 7)
+    (tmp_path / "a.txt").write_text(PROSE, encoding=encoding)
+    data = load(Text(root=str(tmp_path), train="a.txt", test="a.txt", tokens="char", context=1))
+    assert decode(data, "".join(sorted({*PROSE}))) == PROSE
+
+
+def test_utf_16_is_refused_where_bytes_are_the_tokens(tmp_path):
     (tmp_path / "b.txt").write_text("abc " * 50, encoding="utf-16")
-    for tokens in ("char", "byte"):
-        with pytest.raises(DataError, match=r"b\.txt: is UTF-16 .* iconv"):
-            load(Text(root=str(tmp_path), train="b.txt", tokens=tokens, context=4))
+    (tmp_path / "b.gz").write_bytes(gzip.compress((tmp_path / "b.txt").read_bytes()))
+    for name in ("b.txt", "b.gz"):
+        with pytest.raises(DataError, match=rf"{name}: is UTF-16 .* iconv"):
+            load(Text(root=str(tmp_path), train=name, tokens="byte", context=4))
 
 
 @pytest.mark.parametrize("piece_bytes", [3, 1 << 20])
