@@ -29,6 +29,7 @@ from benchmarks.convergence.threaded_run import train_on_threads
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.machine import describe_machine
 from hpctrain.batch import StepTimes
+from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config
 
 Line = dict[str, Any]
@@ -123,7 +124,7 @@ def train_variant(variant: Line, log: Path) -> Line:
     for line in read_log(log):
         if all(line.get(key) == variant.get(key) for key in (*variant, *OPTIONS)):
             return line
-    config = ROOT / "configs" / f"{variant.get('config', 'gpt-dense')}.toml"
+    config = list_example_configs()[variant.get("config", "gpt-dense")]
     overrides, ranks = QUIET + STUDIES[variant["study"]] + variant["set"], variant["ranks"]
     if "rate" in variant:
         result = train_on_cluster(variant, config, overrides)
@@ -172,7 +173,7 @@ def main() -> None:
     parser.add_argument("command", choices=["train", "table"])
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE")
     parser.add_argument("--study", choices=list(STUDIES))
-    parser.add_argument("--config", help="a name in configs/; by default gpt-dense")
+    parser.add_argument("--config", help="the name of an example; by default gpt-dense")
     parser.add_argument("--ranks", type=int, default=4)
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--step-time", nargs=2, type=float, metavar=("FIXED_S", "PER_SAMPLE_S"))

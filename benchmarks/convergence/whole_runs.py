@@ -23,8 +23,12 @@ _CHECKOUT = describe_checkout()
 
 
 def load_example(name: str, settings: Sequence[str], seed: int) -> LoadedConfig:
-    """Load a file of configs/ with changed keys. It evaluates only at the end of the run."""
-    return load_config(ROOT / f"configs/{name}.toml", [*settings, *QUIET, f"seed={seed}"])
+    """Load a file of configs/ or benchmarks/configs/ with changed keys.
+
+    It evaluates only at the end of the run.
+    """
+    (path,) = (*ROOT.glob(f"configs/{name}.toml"), *ROOT.glob(f"benchmarks/configs/{name}.toml"))
+    return load_config(path, [*settings, *QUIET, f"seed={seed}"])
 
 
 def read_run(folder: Path) -> Result:

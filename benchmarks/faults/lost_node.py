@@ -26,7 +26,7 @@ def main() -> None:
     ):
         site, run, began_s = Site(Path(folder), slurm), Path(folder, "runs/full"), time.monotonic()
         job = site.submit(
-            str(ROOT / "configs/research/superseded/full-qsparse.toml"),
+            str(ROOT / "benchmarks/configs/full-qsparse.toml"),
             "--nodes", "8", "--min-nodes", "6",
             "--ranks-per-node", "2", "--time", "1h", *(f"--set={text}" for text in SETTINGS),
         )  # fmt: skip

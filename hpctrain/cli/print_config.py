@@ -71,7 +71,6 @@ def _format_example_list(*, lists_all: bool) -> str:
 
     from hpctrain.config.example_configs import (
         STARTING_POINTS,
-        UNLISTED_EXAMPLES,
         describe_example_config,
         list_example_configs,
     )
@@ -82,13 +81,13 @@ def _format_example_list(*, lists_all: bool) -> str:
     purposes = dict(STARTING_POINTS)
     if lists_all:
         for name, path in paths.items():
-            if name not in STARTING_POINTS and name not in UNLISTED_EXAMPLES:
+            if name not in STARTING_POINTS:
                 purposes[name] = shorten(
                     describe_example_config(path), width=78, placeholder=" ..."
                 )
-        others = f"superseded by full: {', '.join(UNLISTED_EXAMPLES)}"
+        others = []
     else:
-        others = f"{len(paths) - len(purposes)} more: hpctrain config --example all"
+        others = [f"{len(paths) - len(purposes)} more: hpctrain config --example all"]
 
     rows = [("example", "dataset", "purpose")]
     for name, purpose in purposes.items():
@@ -103,7 +102,7 @@ def _format_example_list(*, lists_all: bool) -> str:
         for name, data_set, purpose in rows
     ]
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its dataset"
-    return "\n".join([*lines, "", others, f"next: {usage}", ""])
+    return "\n".join([*lines, "", *others, f"next: {usage}", ""])
 
 
 def schema() -> None:

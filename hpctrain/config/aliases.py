@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from hpctrain.compat.stored_config import RENAMED_KEYS
 from hpctrain.config_base import SECTION_ALIASES
 from hpctrain.errors import ConfigError
 
+RENAMED_KEYS = {("train", "autocast"): ("precision", {"off": "float32"})}
+"""Maps a deprecated (section, key) to its canonical key and to its renamed values."""
 _PRINTED = {name: alias for alias, name in SECTION_ALIASES.items()} | {"quantise": "quantize"}
 
 

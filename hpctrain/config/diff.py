@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from hpctrain.compat.kept_settings import SAVED_BUCKET_MIB
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import redact_config
 from hpctrain.config.toml_write import format_toml_value
+from hpctrain.migrations.stored_config import is_saved_default
 from hpctrain.redaction import MASK
 
 _NON_TRAINING_SECTIONS = {"name", "checkpoint", "record", "watchdog"}
@@ -36,10 +36,6 @@ class ConfigChange:
         return f"{printed_spelling(self.key)} {self.before} -> {self.after}"
 
 
-_KEPT_BUCKET_SIZE = ConfigChange("exchange.bucket_mib", str(SAVED_BUCKET_MIB), "unset")
-"""This difference is ignored, because a run that saved this default keeps its buckets anyway."""
-
-
 def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     """Return the training-relevant settings that differ between two configurations.
 
@@ -53,6 +49,8 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
     for key in dict.fromkeys([*old, *new]):
         if {old.get(key), new.get(key)} == {None, format_toml_value(MASK)}:
             continue  # the secret has moved to or from the environment
+        if key not in new and is_saved_default(key, old[key]):
+            continue
         section, _, name = key.rpartition(".")
         kind = f"{section}.kind"
         kind_changed = name != "kind" and old.get(kind) != new.get(kind)
@@ -60,7 +58,7 @@ def diff_configs(before: Run, after: Run) -> list[ConfigChange]:
         is_kind_specific = kind_changed and not (key in old and key in new)
         if old.get(key) != new.get(key) and not ignored and not is_kind_specific:
             differences.append(ConfigChange(key, old.get(key, "unset"), new.get(key, "unset")))
-    return [change for change in differences if change != _KEPT_BUCKET_SIZE]
+    return differences
 
 
 def key_affects_training(key: str) -> bool:

@@ -30,8 +30,6 @@ STARTING_POINTS = {
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
 }
 """The purpose of each example that is listed by default, most important examples first."""
-UNLISTED_EXAMPLES = ("flagship", "full-leader", "full-qsparse", "gpt-flagship")
-"""Examples that `full` has superseded. No table describes them."""
 
 
 @dataclass

@@ -18,8 +18,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from hpctrain.compat.moved_examples import follow_moved_example
-from hpctrain.compat.stored_config import drop_legacy_config_defaults, find_example_with_replicas
 from hpctrain.config import error_messages, size_limits
 from hpctrain.config.aliases import add_aliases_to_schema, resolve_config_aliases, split_config_key
 from hpctrain.config.dict_conversion import to_toml_types
@@ -31,6 +29,7 @@ from hpctrain.config.size_limits import MAX_BASE_FILES, MAX_SET_CHARACTERS, chec
 from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
 from hpctrain.config.toml_write import format_toml_value
 from hpctrain.errors import ConfigError, check_format_version
+from hpctrain.migrations.stored_config import drop_horovod_default
 from hpctrain.redaction import remember_secrets
 from hpctrain.runs.file_formats import FORMATS, parse_version_header
 from hpctrain.runs.run_names import make_run_name
@@ -97,11 +96,14 @@ def load_config(
         omit_withheld_secrets(tree)
     pairs = (override.partition("=") for override in overrides)
     raw_values: dict[KeyPath, str] = {split_config_key(key): text.strip() for key, _, text in pairs}
-    path = Path(source or "")
-    # env.json marks a run folder.
-    is_saved = path.name == "config.toml" and path.with_name("env.json").is_file()
+    is_saved = _is_saved_by_run(Path(source or ""))
     run = validate_config(tree, label, origins, raw_values, is_saved=is_saved)
     return LoadedConfig(run, tree, origins, label, overrides)
+
+
+def _is_saved_by_run(path: Path) -> bool:
+    """Return True for the config.toml of a run folder, which env.json marks."""
+    return path.name == "config.toml" and path.with_name("env.json").is_file()
 
 
 def merge_config_layers(
@@ -125,12 +127,7 @@ def merge_config_layers(
         label = str(source)
         layers = _read_inheritance_chain(Path(source), [])
     if overrides:
-        changes = parse_cli_overrides(overrides)
-        _, base_file = layers[0]
-        if example := find_example_with_replicas(base_file, changes, _read_packaged_example):
-            label += ", as the example full-leader because of exchange.scope"
-            layers[0] = (label, example)
-        layers.append(("--set", changes))
+        layers.append(("--set", parse_cli_overrides(overrides)))
     tree: ConfigTree = {}
     origins: dict[KeyPath, str] = {}
     for name, layer in layers:
@@ -138,11 +135,6 @@ def merge_config_layers(
     if "name" not in tree:
         tree["name"] = make_run_name(Path(DEFAULT_CONFIG_FILE if source is None else source).stem)
     return tree, origins, label
-
-
-def _read_packaged_example(name: str) -> ConfigTree:
-    path = follow_moved_example(Path(__file__).with_name("examples") / f"{name}.toml")
-    return parse_toml(read_config_text(path), name)
 
 
 def load_config_from_dict(mapping: Mapping[str, Any]) -> LoadedConfig:
@@ -252,7 +244,7 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
         problem = f"its chain of base files is longer than {MAX_BASE_FILES}, the limit"
         raise ConfigError(f"{includers[0]}: {problem}; merge some of them")
     try:
-        path = follow_moved_example(Path(os.path.expanduser(path)))
+        path = Path(os.path.expanduser(path))
         resolved = Path(os.path.realpath(path))
     except ValueError as error:  # a NUL, or a character that the locale cannot encode
         raise ConfigError(f"{path}: cannot be used as a file name here: {error}") from None
@@ -272,9 +264,11 @@ def _read_inheritance_chain(path: Path, includers: list[Path]) -> list[tuple[str
         matches = difflib.get_close_matches(path.name, _sibling_toml_files(path), n=1)
         hint = f"; did you mean {path.parent / matches[0]}?" if matches else ""
         raise ConfigError(f"{path}: no such file{context}{hint}") from None
-    check_format_version(parse_version_header(text), FORMATS["config.toml"], path)
+    version = parse_version_header(text)
+    check_format_version(version, FORMATS["config.toml"], path)
     tree = parse_toml(text, str(path))
-    drop_legacy_config_defaults(path, text, tree)
+    if _is_saved_by_run(path):
+        tree = drop_horovod_default(tree, has_header=version is not None)
     restore_secrets(tree, path)
     base = tree.pop("base", None)
     if base is None:

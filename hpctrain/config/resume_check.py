@@ -1,23 +1,24 @@
-"""Check a new configuration against the one that an existing run was trained with. No MPI."""
+"""Merge and compare a requested configuration with the one that a run has saved. No MPI."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
+from shlex import quote
 from typing import Any
 
-from hpctrain.compat.kept_micro_batch import keep_micro_batch
-from hpctrain.compat.stored_config import complete_saved_data, list_verbatim_keys
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.diff import ConfigChange, diff_configs, iter_dotted_items
 from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
-from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns
+from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns, Source
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
+from hpctrain.migrations import stored_config
 from hpctrain.optimizer import AdamW
 from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
@@ -26,6 +27,10 @@ RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
+_READING_KEYS = (
+    "every_folder", "codes_as_numbers", "exif_orientation", "split_in_memory", "decode", "align",
+)  # fmt: skip
+"""Keys of [data] that decide how the files become a model's inputs, classes and validation set."""
 _FORECAST_KEYS = ("history", "predict_change")
 """Keys of [data] that define what the model takes and returns, so that a run cannot change them."""
 _STATISTICS = ("mean", "std", "target_mean", "target_std")
@@ -55,7 +60,63 @@ def load_checkpoint_config(run: Path, config_toml: str) -> Run | None:
         return None
 
 
-def with_saved_defaults(run: Run, folder: Path) -> Run:
+def merge_with_saved_config(requested: LoadedConfig, folder: Path) -> LoadedConfig:
+    """Return the configuration with which the run in a folder resumes. Local.
+
+    The request wins, except that the run keeps the defaults with which it began. If the request
+    names no configuration, its overrides apply to the saved one.
+
+    Raises:
+        ConfigError: The run cannot continue with the requested settings.
+    """
+    if requested.source.startswith("embedded"):
+        requested = load_config(find_run_config(folder), requested.overrides)
+    check_unintended_methods(requested, folder)
+    resumed = _with_saved_defaults(requested.run, folder)
+    _check_kept_forecast(requested.run, resumed, folder)
+    return replace(requested, run=resumed)
+
+
+def check_unintended_methods(requested: LoadedConfig, folder: Path) -> None:
+    """Refuse a file that would change a run's methods, if an upgrade may have changed that file.
+
+    Raises:
+        ConfigError: The methods differ, --set has not asked for that, and the examples have changed
+            since the run began.
+    """
+    saved = load_checkpoint_config(folder, config_toml="")
+    is_from_file = bool(requested.origins)
+    if saved is None or not is_from_file:
+        return
+    overridden = {key for key, origin in requested.origins.items() if origin == "--set"}
+    before = _describe_methods(saved)
+    changes = [
+        str(ConfigChange(".".join(key), before[key], value))
+        for key, value in _describe_methods(requested.run).items()
+        if value != before[key] and not overridden & {key, (key[0], "kind")}
+    ]
+    if not changes:
+        return
+    # An attempt that changes config.toml keeps a copy, so the run's first file is among these.
+    files = [folder / "config.toml", *folder.glob("config.attempt-*.toml")]
+    if any(stored_config.predates_examples(read_config_text(file)) for file in files):
+        raise ConfigError(
+            f"{requested.source} would change the methods of {folder}: {', '.join(changes)}. "
+            f"Resume the run with its own settings (hpctrain train --resume {quote(str(folder))}), "
+            "change a method with --set, or give another folder (--out)"
+        )
+
+
+def _describe_methods(run: Run) -> dict[tuple[str, ...], str]:
+    return {
+        ("exchange", "kind"): run.exchange.kind,
+        ("sync",): " and ".join(rule.kind for rule in run.sync) or "none",
+        ("batch", "kind"): run.batch.kind,
+        ("batch", "micro_batch"): str(run.batch.micro_batch or "unset"),
+    }
+
+
+def _with_saved_defaults(run: Run, folder: Path) -> Run:
     """Adjust a configuration so that a run keeps the defaults with which it began.
 
     Top-k's residuals with AdamW fit only the saved value of `gives`.
@@ -85,44 +146,28 @@ def with_saved_class_labels(run: Run, folder: Path) -> Run:
         return run
     if not isinstance(saved, dict):
         return run
-    saved = complete_saved_data(saved)
-    updates: dict[str, Any] = {}
-    if isinstance(run.data, ItemSource):
-        updates = _find_saved_reading(run.data, saved)
-    elif run.data.kind == "images":
-        if saved["every_folder"]:
-            updates["every_folder"] = True
-        if not saved["exif_orientation"]:
-            updates["exif_orientation"] = False
-    else:
-        if saved["codes_as_numbers"]:
-            updates["codes_as_numbers"] = True
-        for key in list_verbatim_keys(saved):
-            if not getattr(run.data, key):
-                updates[key] = saved[key]
-    return run.model_copy(update={"data": run.data.model_copy(update=updates)}) if updates else run
+    updates = _find_saved_reading(run.data, stored_config.complete_saved_data(saved))
+    return run.model_copy(update={"data": run.data.model_copy(update=updates)})
 
 
-def _find_saved_reading(data: ItemSource, saved: dict[str, Any]) -> dict[str, Any]:
+def _find_saved_reading(data: Source, saved: dict[str, Any]) -> dict[str, Any]:
     """Return the keys of a run's saved [data] section that a resume takes over."""
-    kept = {"split_in_memory": saved["split_in_memory"]}
     fields = type(data).model_fields
+    kept = [key for key in _READING_KEYS if key in fields]
     fixed = {}
+    if isinstance(data, NamedColumns):
+        kept += stored_config.list_verbatim_keys(saved)
     if isinstance(data, ArrayFiles) and saved.get("kind") == "arrays":
         fixed = {key: saved.get(key, fields[key].default) for key in _FORECAST_KEYS}
-        kept["align"] = saved["align"]
-        kept["decode"] = saved["decode"]
         if saved.get("standardize") == data.standardize:
-            kept |= {key: saved[key] for key in _STATISTICS if saved.get(key)}
+            kept += [key for key in _STATISTICS if saved.get(key)]
     # Use a saved value only where the requested value equals the default. An explicit default is
     # not treated as the user's choice, because `hpctrain config` prints all defaults.
-    return fixed | {key: kept[key] for key in kept if getattr(data, key) == fields[key].default}
+    return fixed | {key: saved[key] for key in kept if getattr(data, key) == fields[key].default}
 
 
-def check_kept_forecast(requested: Run, resumed: Run) -> str:
-    """Refuse other inputs or targets for a resumed forecast, or return a warning about them.
-
-    A run with `align = false` only warns, since it may be older than these keys and their example.
+def _check_kept_forecast(requested: Run, resumed: Run, folder: Path) -> None:
+    """Refuse other inputs or targets for a resumed forecast.
 
     Raises:
         ConfigError: The run was trained with another `history` or `predict_change`.
@@ -132,17 +177,12 @@ def check_kept_forecast(requested: Run, resumed: Run) -> str:
         for change in diff_configs(requested, resumed)
         if change.key.removeprefix("data.") in _FORECAST_KEYS
     ]
-    if not kept:
-        return ""
-    if isinstance(resumed.data, ArrayFiles) and resumed.data.align:
+    if kept:
         raise ConfigError(
-            f"this run was trained with {' and '.join(kept)}. Resume it with its own settings, or "
-            "give another folder (--out) to train with the new ones"
+            f"this run was trained with {' and '.join(kept)}. Resume it with its own settings "
+            f"(hpctrain train --resume {quote(str(folder))}), or give another folder (--out) to "
+            "train with the new ones"
         )
-    return (
-        f"warning: this run keeps {' and '.join(kept)}, because its model was trained that way. "
-        "Give another folder (--out) to train with the new settings"
-    )
 
 
 def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
@@ -161,8 +201,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     except (FileNotFoundError, ConfigError):  # a custom training loop has no config.toml
         return True
     before = with_saved_class_labels(trained.run, run)
-    requested = keep_micro_batch(requested, trained.run, run)
-    resumed = with_saved_defaults(requested.run, run)
+    resumed = _with_saved_defaults(requested.run, run)
     exchange = NodeDefaults.from_saved_config(before.exchange).apply_to(resumed.exchange)
     changed = diff_configs(before, resumed.model_copy(update={"exchange": exchange}))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
@@ -177,8 +216,8 @@ def check_completed_run_settings(
 ) -> None:
     """Raise if a complete run was trained with settings other than the requested ones.
 
-    Another release may have had other defaults, so its runs are compared only in the keys that the
-    requested configuration gives.
+    Defaults can differ between versions of hpctrain, so a run that another version has saved is
+    compared only in the keys that the requested configuration gives.
 
     Raises:
         UsageError: Settings that affect the result differ; the message names the keys.

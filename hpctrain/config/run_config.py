@@ -25,7 +25,7 @@ from hpctrain.transport.network_hierarchy import check_rank_groups_config
 IS_SAVED_CONFIG = "is_saved_config"
 """Key in pydantic's validation context, set to True when a run's saved settings are validated.
 
-Saved settings skip the checks that later releases added.
+Saved settings skip the checks that only a new run has to pass.
 """
 _EVAL_METRICS = ("loss", "accuracy", "rmse")
 
@@ -155,7 +155,8 @@ class Run(Table):
             raise ValueError(
                 "the exchange does not average the gradients over all ranks, and there is no "
                 "[[sync]] rule, so the replicas would never be synchronized; add a rule, such as "
-                '[[sync]] kind = "average", or choose another exchange or scope'
+                '[[sync]] kind = "average", or choose another exchange or scope. To resume a run '
+                "that has such rules, use its own settings: hpctrain train --resume RUN"
             )
         if len({rule.own_pace for rule in self.sync}) > 1:
             raise ValueError(

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.compat.moved_examples import follow_moved_example
 from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
 from hpctrain.errors import ConfigError
 from hpctrain.launch.download_dirs import existing_download_dirs
@@ -108,7 +107,6 @@ def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[s
 
     An invalid file is skipped: the run itself reports the error.
     """
-    config = follow_moved_example(config)
     yield str(config)
     try:
         tree = parse_toml(read_config_text(config), str(config))

@@ -11,7 +11,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from hpctrain.config.loader import load_config, merge_config_layers
-from hpctrain.config.resume_check import find_run_config, is_run_complete
+from hpctrain.config.resume_check import check_unintended_methods, find_run_config, is_run_complete
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import refuse_withheld_secrets
 from hpctrain.config.toml_write import dict_to_toml
@@ -37,6 +37,7 @@ from hpctrain.launch.submit_options import JobResourceOptions, SubmitRequest
 from hpctrain.launch.sweep_grid import GridSearchTrial, expand_search_grid
 from hpctrain.launch.track_detection import calls_track
 from hpctrain.runs.experiment.matching import CONTINUE_VAR
+from hpctrain.runs.lock.select_run_folder import has_checkpoint
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.runs.schedulers.base import ResumeMode
 from hpctrain.runs.schedulers.registry import SCHEDULERS
@@ -184,6 +185,8 @@ def _load_run_configs(
         path = request.config or find_run_config(folder)
         loaded = load_config(path, [*request.set, *run.overrides])
         refuse_withheld_secrets(loaded.run, loaded.source)
+        if has_checkpoint(folder):
+            check_unintended_methods(loaded, folder)
         is_run_complete(folder, loaded)  # raises if the folder's run cannot continue like this
         configs.append((str(folder), loaded.run))
     return configs

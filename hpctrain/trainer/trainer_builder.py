@@ -9,24 +9,16 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from hpctrain.compat.kept_micro_batch import keep_micro_batch
-from hpctrain.compat.replaced_example import replaced_example_warning
 from hpctrain.config.launch_description import describe_configured_launch
-from hpctrain.config.loader import LoadedConfig, load_config
-from hpctrain.config.resume_check import (
-    check_kept_forecast,
-    find_run_config,
-    is_run_complete,
-    load_checkpoint_config,
-    with_saved_defaults,
-)
+from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.resume_check import is_run_complete, merge_with_saved_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import refuse_withheld_secrets
 from hpctrain.config_base import WatchdogConfig
@@ -246,26 +238,11 @@ def build_run_manager(
             )
         )
         if claimed_run.checkpoint:
-            replaced = replaced_example_warning(claimed_run.folder.path, loaded)
-            if replaced and comm.rank == 0:
-                warn_user(replaced)
-            # If no configuration was named, the resumed run also keeps the one in its folder.
-            if replaced or loaded.source.startswith("embedded"):
-                loaded = load_config(find_run_config(claimed_run.folder.path), loaded.overrides)
-                refuse_withheld_secrets(loaded.run, loaded.source)
+            loaded = merge_with_saved_config(loaded, claimed_run.folder.path)
+            refuse_withheld_secrets(loaded.run, loaded.source)
         # Called only for its errors, which should come before the slow loading of the data.
         if comm.rank == 0:
             is_run_complete(claimed_run.folder.path, loaded)
-        if claimed_run.checkpoint:
-            resumed = with_saved_defaults(loaded.run, claimed_run.folder.path)
-            if (kept := check_kept_forecast(loaded.run, resumed)) and comm.rank == 0:
-                warn_user(kept)
-            loaded = replace(loaded, run=resumed)
-            saved = load_checkpoint_config(claimed_run.folder.path, config_toml="")
-            loaded = keep_micro_batch(loaded, saved, claimed_run.folder.path)
-            if comm.rank == 0 and loaded.run is not resumed:
-                size = loaded.run.batch.micro_batch
-                warn_user(f"this run keeps batch.micro_batch = {size}; use --set to change it")
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )

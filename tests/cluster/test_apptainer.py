@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from pbs_fake import Pbs
 
-from hpctrain.config.example_configs import render_example_config
+from hpctrain.config.loader import merge_config_layers
+from hpctrain.config.toml_write import dict_to_toml
 from tests.cluster import launchers
 from tests.cluster.cluster import Cluster
 from tests.cluster.images.build import Image, image
@@ -108,7 +109,8 @@ def test_run_with_all_methods_resumes_on_half_the_ranks(
     slurm: Slurm, site: Site, built: Image
 ) -> None:
     """All methods train on 4 nodes with 2 ranks each, and then with 1 rank each."""
-    (site.folder / "flagship.toml").write_text(render_example_config("flagship"))
+    tree, _, _ = merge_config_layers(Path(__file__).parents[2] / "benchmarks/configs/flagship.toml")
+    (site.folder / "flagship.toml").write_text(dict_to_toml(tree))
     run = site.folder / "runs/flagship"
     # `measure` is on, so that a machine with few cores measures as often as any other.
     settings = (

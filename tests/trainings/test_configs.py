@@ -23,7 +23,7 @@ from tests.support.data_files import write_cifar
 from tests.support.tiny_pretrained import overrides_for, save_tiny_model, save_tiny_resnet
 
 ROOT = Path(__file__).resolve().parents[2]
-CONFIGS = sorted((ROOT / "configs").rglob("*.toml"))
+CONFIGS = sorted([*ROOT.glob("configs/**/*.toml"), *ROOT.glob("benchmarks/configs/*.toml")])
 BUILTIN_DATA = {"digits", "synthetic"}
 
 

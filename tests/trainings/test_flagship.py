@@ -1,4 +1,4 @@
-"""The example `flagship` on the digits: every axis at once, stopped, resumed, repeated."""
+"""The configuration `flagship` on the digits: every axis at once, stopped, resumed, repeated."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.support.recorded import lines
 
-CONFIG = Path(__file__).resolve().parents[2] / "configs" / "research/superseded/flagship.toml"
+CONFIG = Path(__file__).resolve().parents[2] / "benchmarks/configs/flagship.toml"
 ONE_EACH, TWO_EACH = [0, 1, 2, 3], [0, 0, 1, 1, 2, 2, 3, 3]
 SMALL = (
     "data.kind=digits",

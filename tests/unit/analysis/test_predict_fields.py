@@ -196,7 +196,7 @@ def test_a_resume_keeps_the_input_that_orders_the_rows():
     assert have_equal_weights("run", "whole")
 
 
-def test_a_run_that_began_without_coordinates_keeps_its_samples(capsys):
+def test_a_run_that_began_without_coordinates_keeps_its_samples():
     series = make_series(noise=30)
     series[[0, 1, 2, 3, 7, 8, 9]].to_netcdf("aJan.nc")
     series[10:, ::-1].to_netcdf("aFeb.nc")
@@ -208,7 +208,8 @@ def test_a_run_that_began_without_coordinates_keeps_its_samples(capsys):
     spec = Path("run/data_spec.json")
     spec.write_text(json.dumps(json.loads(spec.read_text()) | {"fields": {}}))
     assert predict_netcdf("aFeb.nc").v.units == "K"
-    train(forecast_of("a*.nc:v", **BOTH), UNET)
+    with pytest.raises(Exception, match="data.history = 1 instead of 3 .* train --resume"):
+        train(forecast_of("a*.nc:v", **BOTH), UNET)
+    train(forecast_of("a*.nc:v", standardize=True), UNET)
     assert have_equal_weights("run", "whole")
-    assert "keeps data.history = 1 instead of 3" in capsys.readouterr().err
     assert "out of order" in Path("run/metrics.jsonl").read_text()

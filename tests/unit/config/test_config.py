@@ -65,17 +65,19 @@ def test_the_built_in_configuration_is_valid_and_has_the_auto_backend():
 
 
 @pytest.mark.parametrize(
-    ("release", "first_line", "meant"),
-    [("0.1.0", "", "auto"), ("0.1.0", "# format 2\n", "horovod"), ("0.2.0", "", "horovod")],
+    ("header", "key", "meant"),
+    [
+        ("", 'autocast = "off"', "auto"),
+        ("# hpctrain 0.2.0, format 1\n", 'autocast = "off"', "horovod"),
+        ("", 'precision = "float32"', "horovod"),
+    ],
 )
-def test_the_horovod_default_saved_by_release_0_1_0_is_read_as_auto(
-    write, release, first_line, meant
-):
+def test_the_horovod_default_saved_by_release_0_1_0_is_read_as_auto(write, header, key, meant):
     text = config_to_toml(load_config(write(MINIMAL), ["exchange.dense_backend=horovod"]).run)
+    text = header + text.replace('precision = "float32"', key)
     assert load_config(write(text)).run.exchange.dense_backend == "horovod"  # a person's own file
-    write(json.dumps({"versions": {"hpctrain": release}}), "env.json")
-    resumed = load_config(write(first_line + text, "config.toml")).run
-    assert resumed.exchange.dense_backend == meant
+    write("{}", "env.json")
+    assert load_config(write(text, "config.toml")).run.exchange.dense_backend == meant
 
 
 def test_a_saved_run_keeps_a_rule_order_that_new_runs_may_not_use(write):

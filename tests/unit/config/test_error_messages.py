@@ -31,7 +31,6 @@ from hpctrain.analysis.experiment_trackers import ExperimentTracker, upload_run_
 from hpctrain.analysis.plan.network import load_measured_link, parse_network_link
 from hpctrain.analysis.report.run_comparison import build_comparison_table, format_text_table
 from hpctrain.analysis.report.run_history import load_run_history
-from hpctrain.compat import stored_config
 from hpctrain.config.loader import load_config as load_config
 from hpctrain.data import ArrayFiles, CifarBinary, Idx, ImageFolder, Libsvm, Text
 from hpctrain.data.sources import digits
@@ -319,9 +318,6 @@ def read_run_folder(run: Path) -> None:
         lambda run: load_config(run / "config.toml"),
         lambda run: read_batch_plan_file(run / "batch_plan.jsonl"),
         lambda run: environment_info.read_dataset_description(run / "env.json"),
-        lambda run: stored_config.drop_legacy_config_defaults(
-            run / "config.toml", "", {"exchange": {}}
-        ),
         lambda run: LockOwner.from_file(run / "claims/00000001/owner.json"),
     ):
         with suppress(HpctrainError):

@@ -13,7 +13,6 @@ import pytest
 import torch
 
 from hpctrain.cli.main import run_command_line
-from hpctrain.compat.kept_micro_batch import keep_micro_batch
 from hpctrain.config import example_configs
 from hpctrain.config.loader import load_config
 from hpctrain.config_base import import_user_function
@@ -97,15 +96,14 @@ def test_the_long_list_has_every_current_example_with_its_data_set(capsys):
     assert run_command_line(["config", "--example", "all"]) == 0
     table, footer = capsys.readouterr().out.split("\n\n")
     rows = [line.split(maxsplit=2) for line in table.splitlines()[1:]]
-    superseded = {"flagship", "full-leader", "full-qsparse", "gpt-flagship"}
-    assert ", ".join(sorted(superseded)) in footer
-    assert sorted(row[0] for row in rows) == sorted({path.stem for path in CONFIGS} - superseded)
+    assert footer.startswith("next: ")
+    assert sorted(row[0] for row in rows) == sorted(path.stem for path in CONFIGS)
     assert ["fashion-adabatch", "fashion-mnist", "fashion-cnn with AdaBatch"] in rows
 
 
 @pytest.mark.parametrize(
     ("argv", "message"),
-    [(["flagshp"], "did you mean flagship?"), (["digits", "--set", "seed=1"], "Save the example")],
+    [(["digts"], "did you mean digits?"), (["digits", "--set", "seed=1"], "Save the example")],
 )
 def test_a_wrong_request_prints_no_example(argv, message, capfd, monkeypatch):
     monkeypatch.setattr("hpctrain.cli.startup_output._original_streams", (sys.stdout, sys.stderr))
@@ -125,7 +123,7 @@ def test_check_warns_of_missing_data_without_torch():
     )
     argv = [
         "check",
-        "configs/research/superseded/flagship.toml",
+        "configs/fashion-topk.toml",
         "--set",
         f"data.root={Path.cwd()}",
     ]
@@ -214,44 +212,3 @@ def test_a_wheel_built_from_the_sdist_has_the_examples(tmp_path):
     with zipfile.ZipFile("hpctrain-1-py3-none-any.whl") as wheel:
         for path in CONFIGS:
             assert wheel.read(f"{link}/{path.relative_to(ROOT / 'configs')}") == path.read_bytes()
-
-
-@pytest.mark.parametrize("name", ["fashion-lsgd", "flagship", "gpt-flagship"])
-def test_the_old_path_of_a_moved_example_works_only_in_a_checkout(name, tmp_path):
-    old_path = ROOT / "configs" / f"{name}.toml"
-    expected = load_config(example_configs.list_example_configs()[name]).run
-    assert load_config(old_path).run == expected
-    (tmp_path / f"{name}.toml").write_text(f'base = "{old_path}"')
-    assert load_config(tmp_path / f"{name}.toml").run == expected
-
-    shutil.copytree(ROOT / "configs", tmp_path / "configs")
-    with pytest.raises(ConfigError, match="no such file"):
-        load_config(tmp_path / "configs" / f"{name}.toml")
-
-
-@pytest.mark.parametrize("line", ["micro_batch = 128", "micro_batch = 32", ""])
-def test_a_copy_of_full_from_any_release_can_be_divided_into_replicas(line: str) -> None:
-    text = (ROOT / "configs/full.toml").read_text()
-    assert "micro_batch = 128" in text
-    Path("my.toml").write_text(text.replace("micro_batch = 128", line))
-    run = load_config(Path("my.toml"), ["exchange.scope=node"]).run
-    assert [rule.kind for rule in run.sync] == ["leader"]
-
-
-@pytest.mark.parametrize(
-    ("example", "overrides", "release", "size"),
-    [
-        ("full", [], "0.8.0", 32),
-        ("full", ["exchange.kind=dense"], "0.9.0", 32),
-        ("full", [], "0.10.0", 128),
-        ("fashion-cnn", [], "0.9.0", 128),
-    ],
-)
-def test_only_an_earlier_run_of_full_keeps_its_micro_batch(
-    example: str, overrides: list[str], release: str, size: int, tmp_path: Path
-) -> None:
-    Path("my.toml").write_text(f'base = "{ROOT}/configs/{example}.toml"\nbatch.micro_batch = 128')
-    requested = load_config(Path("my.toml"), overrides)
-    saved = load_config(Path("my.toml"), [*overrides, "batch.micro_batch=32"]).run
-    (tmp_path / "config.toml").write_text(f"# hpctrain {release}, resolved")
-    assert keep_micro_batch(requested, saved, tmp_path).run.batch.micro_batch == size

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import torch
 
 from hpctrain.batch import Fixed, Goodput
 from hpctrain.cli.main import run_command_line
+from hpctrain.config.example_configs import EXAMPLES_DIR
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_read import tomllib
 from hpctrain.config.toml_write import config_to_toml
@@ -20,12 +19,15 @@ from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.sync import Average, DiLoCo, Nesterov, SparseLoCo
 
-RELEASED = Path(__file__).parents[2] / "released" / "configs"
+SPARSELOCO = (
+    'sync=[{kind="qsparse", every=4, density=0.015625, chunk=4096, mean_over="senders", '
+    "residual_decay=0.95, clip_to_median=true}]"
+)
 
 
 @pytest.mark.parametrize("preset", [SparseLoCo, DiLoCo])
 def test_a_preset_equals_the_spelled_out_rule_and_needs_no_other_key(preset):
-    expected = load_config(RELEASED / "gpt-sparse.toml").run.sync
+    expected = load_config(None, [SPARSELOCO, "exchange.scope=node"]).run.sync
     if preset is DiLoCo:
         expected = [Average(every=32, outer=Nesterov(lr=0.7, momentum=0.9))]
     run = load_config(None, [f'sync=[{{kind="{preset().kind}"}}]']).run
@@ -51,7 +53,7 @@ def test_the_bounds_of_a_policy_are_checked_against_the_real_initial_batch():
     with pytest.raises(UsageError, match=r"has 72 samples .* batch_max=64"):
         fit_policy_to_loader(small, None, 9)
     with pytest.raises(ConfigError, match=r"\[batch\] batch_max = 64 is below .* = 128"):
-        load_config(RELEASED / "full.toml", ["batch.kind=goodput", "batch.batch_max=64"])
+        load_config(EXAMPLES_DIR / "full.toml", ["batch.kind=goodput", "batch.batch_max=64"])
 
 
 def test_top_k_in_a_script_returns_gradients_and_refuses_to_return_updates():

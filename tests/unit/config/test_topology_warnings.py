@@ -11,6 +11,7 @@ import torch
 
 import hpctrain
 from hpctrain.cli.main import run_command_line
+from hpctrain.config.example_configs import list_example_configs
 from hpctrain.config.loader import load_config, validate_config
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.errors import ConfigError
@@ -22,13 +23,15 @@ from hpctrain.transport.threads import run_threads
 pytestmark = pytest.mark.slow
 
 CONFIGS = Path(__file__).resolve().parents[3] / "configs"
+FILES = {path.stem: path for path in CONFIGS.parent.glob("benchmarks/configs/*.toml")}
+FILES |= list_example_configs()
 HOROVOD = "exchange.dense_backend=horovod"
 ASYNCHRONOUS = ["exchange.kind=none", 'sync=[{kind="leader", asynchronous=true}]']
 FLOAT64 = ["exchange.kind=none", "train.dtype=float64"]
 
 
 def warnings(name: str, nodes: int, ranks: int, *overrides: str) -> list[str]:
-    return job_layout_warnings(load_config(CONFIGS / f"{name}.toml", overrides).run, nodes, ranks)
+    return job_layout_warnings(load_config(FILES[name], overrides).run, nodes, ranks)
 
 
 @pytest.mark.parametrize(
@@ -142,11 +145,7 @@ def test_a_saved_run_may_keep_noise_measurement_with_asynchronous_training():
 
 
 def test_the_startup_summary_lists_the_methods_and_warns_of_ineffective_ones(tmp_path, capfd):
-    text = (
-        (CONFIGS / "research/superseded/full-qsparse.toml")
-        .read_text()
-        .replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
-    )
+    text = FILES["full-qsparse"].read_text().replace('"idx"\nfolder = "fashion-mnist"', '"digits"')
     (tmp_path / "full.toml").write_text(text.replace("epochs = 3", "samples = 128"))
     loaded = load_config(
         tmp_path / "full.toml",

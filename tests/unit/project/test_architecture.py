@@ -63,10 +63,7 @@ LAYERS = [
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 
 COMPAT_LAYERS = {
-    "hpctrain.compat.kept_micro_batch": "config",
-    "hpctrain.compat.replaced_example": "config",
     "hpctrain.compat.run_location": "runs",
-    "hpctrain.compat.stored_config": "runs",
     "hpctrain.compat.stored_times": "runs",
     "hpctrain.compat.stored_state": "state",
     "hpctrain.compat.zero_row_finder": "exchange",

@@ -13,9 +13,11 @@ from pathlib import Path
 from pkgutil import resolve_name
 
 import pytest
+import typer
 
-from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import load_config
+from hpctrain.cli.main import app, run_command_line
+from hpctrain.config.aliases import split_config_key
+from hpctrain.config.loader import config_json_schema, load_config
 from hpctrain.launch.site_profile import load_site_profile
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -54,6 +56,48 @@ def test_commands_and_options_exist(page, block, capsys):
             # Options are parsed before the help is printed; `--example` would take it as its value.
             arguments = [word for word in argv[:end] if word != "--example"]
             assert run_command_line([*arguments, "--help"]) == 0, (line, capsys.readouterr().err)
+
+
+def find_in_pages(pattern):
+    return sorted({match for page in PAGES for match in re.findall(pattern, page.read_text())})
+
+
+@pytest.mark.slow
+def test_commands_and_options_in_the_text_exist():
+    commands = typer.main.get_command(app).commands
+    missing = []
+    for name, rest in find_in_pages(r"`hpctrain ([a-z][\w-]*)( [^`]*)?`"):
+        own_arguments = re.split(r" -- |\.py\b", rest)[0]
+        options = {"--help"} | {opt for param in commands[name].params for opt in param.opts}
+        missing += [(name, o) for o in re.findall(r"--[\w-]+", own_arguments) if o not in options]
+    assert not missing
+
+
+def list_keys(node, schema):
+    """Return the dotted keys below a part of the configuration's JSON schema, for all kinds."""
+    if "$ref" in node:
+        return list_keys(schema["$defs"][node["$ref"].rpartition("/")[2]], schema)
+    keys = set()
+    for choice in (*node.get("anyOf", []), *node.get("oneOf", [])):
+        keys |= list_keys(choice, schema)
+    if "items" in node:
+        keys |= list_keys(node["items"], schema)
+    for name, child in node.get("properties", {}).items():
+        keys |= {name, *(f"{name}.{key}" for key in list_keys(child, schema))}
+    return keys
+
+
+@pytest.mark.slow
+def test_keys_in_the_text_and_after_set_exist():
+    schema = config_json_schema()
+    keys = list_keys(schema, schema)
+    # An assignment tells a key from a file name or an attribute, such as model.safetensors.
+    assigned = find_in_pages(r"`(\w+\.\w+)(?:\.\w+)* ?= ?[^`]+`")
+    overridden = find_in_pages(r"--set[ =]['\"]?([a-z_]+(?:\.\w+)?)(?:\.\w+)*=")
+    overridden = [key for key in overridden if key != "table.key"]  # the option's placeholder
+    named = [key for key in assigned if split_config_key(key)[0] in keys] + overridden
+    assert named
+    assert not [key for key in named if ".".join(split_config_key(key)) not in keys]
 
 
 @pytest.mark.slow

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from hpctrain.config.example_configs import UNLISTED_EXAMPLES
-
 ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += [ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md", ROOT / "configs/README.md"]
@@ -61,9 +59,8 @@ def test_pages_that_the_code_names_exist():
 
 def test_the_index_of_configurations_lists_every_current_file():
     listed = re.findall(r"\]\(([\w/-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
-    unlisted = [f"research/superseded/{name}.toml" for name in UNLISTED_EXAMPLES]
     files = [path.relative_to(ROOT / "configs") for path in ROOT.glob("configs/**/*.toml")]
-    assert sorted(listed + unlisted) == sorted(map(str, files))
+    assert sorted(listed) == sorted(map(str, files))
     assert len(list(ROOT.glob("configs/*.toml"))) <= 22
 
 
