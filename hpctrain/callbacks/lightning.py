@@ -45,31 +45,11 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
 
     The callback writes checkpoints and stops training before the job's time limit. Pass the
     callback to the trainer: `Trainer(callbacks=[Track()])`. The arguments have the same meaning as
-    in `hpctrain.track`.
+    in `hpctrain.track`, which explains them. Only `batch` differs.
 
     Args:
-        exchange: A method from `hpctrain.exchange` that replaces DDP's gradient all-reduce.
-        sync: The methods from `hpctrain.sync` that periodically synchronize parameters, as in local
-            SGD. If you combine several synchronization methods, put the method that spans the
-            fewest ranks first.
-        groups: How to divide the ranks into groups, for top-k, 4 bits and `scope="group"`.
-        diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient diversity.
         batch: Must be None. The batch size cannot change during training, because Lightning fixes
             the number of steps when training starts.
-        out: The run folder. If `hpctrain run --out` or `hpctrain submit` sets a run folder, the
-            `out` argument is ignored.
-        every: Time between two checkpoints, such as 600 (seconds) or "10m".
-        keep: Number of checkpoints to keep.
-        compact: True to save only the mean of the replicas and the sum of the residuals, so
-            that checkpoints do not grow with the job. A resume is then not exact.
-        walltime: A time limit, such as "4h". The script writes a checkpoint and exits before the
-            time limit.
-        abort_s: A timeout for detecting hangs. If no training step completes within the timeout,
-            all ranks abort with exit code 71.
-        ignore_warnings: Suppresses warnings about state that would be lost when the run resumes.
-            Pass a list of warning categories, or True for all categories.
-        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
-            the job take part.
     """
 
     def __init__(

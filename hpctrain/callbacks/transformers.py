@@ -48,7 +48,7 @@ _RESERVED_LOG_KEYS = ("epoch", "learning_rate")
 """Keys of the Trainer's logs that are skipped, since the metrics file already has them."""
 
 
-def track(
+def track(  # noqa: D417 - `hpctrain.track` explains the other arguments
     trainer: Any,
     *,
     exchange: ExchangeConfig | None = None,
@@ -69,32 +69,12 @@ def track(
 
     After this call, the Trainer writes checkpoints and stops before the job's time limit. Call this
     function before `trainer.train`. The keyword arguments have the same meaning as in
-    `hpctrain.track`.
+    `hpctrain.track`, which explains them. Only `batch` differs.
 
     Args:
         trainer: The `transformers.Trainer`.
-        exchange: A method from `hpctrain.exchange` that replaces DDP's gradient all-reduce.
-        sync: The methods from `hpctrain.sync` that periodically synchronize parameters, as in local
-            SGD. If you combine several synchronization methods, put the method that spans the
-            fewest ranks first.
-        groups: How to divide the ranks into groups, for top-k, 4 bits and `scope="group"`.
-        diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient diversity.
         batch: Must be None. The batch size cannot change during training, because the Trainer fixes
             the number of steps when training starts.
-        out: The run folder. If `hpctrain run --out` or `hpctrain submit` sets a run folder, the
-            `out` argument is ignored.
-        every: Time between two checkpoints, such as 600 (seconds) or "10m".
-        keep: Number of checkpoints to keep.
-        compact: True to save only the mean of the replicas and the sum of the residuals, so
-            that checkpoints do not grow with the job. A resume is then not exact.
-        walltime: A time limit, such as "4h". The script writes a checkpoint and exits before the
-            time limit.
-        abort_s: A timeout for detecting hangs. If no training step completes within the timeout,
-            all ranks abort with exit code 71.
-        ignore_warnings: Suppresses warnings about state that would be lost when the run resumes.
-            Pass a list of warning categories, or True for all categories.
-        comm: An hpctrain communicator that selects which ranks take part. By default, all ranks of
-            the job take part.
 
     Returns:
         The value to pass as `trainer.train(resume_from_checkpoint=...)`.

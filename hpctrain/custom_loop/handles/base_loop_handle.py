@@ -267,27 +267,7 @@ class LoopHandle:
 
         If you train several models, create the handles of all models before you call `track`. Each
         checkpoint includes the model and optimizer of every handle that uses the same communicator.
-        The arguments have the same meaning as in `hpctrain.track`.
-
-        Args:
-            out: The run folder. If `hpctrain run --out` or `hpctrain submit` sets a run folder, the
-                `out` argument is ignored.
-            every: Time between two checkpoints, such as 600 (seconds) or "10m".
-            keep: Number of checkpoints to keep.
-            compact: True to save only the mean of the replicas and the sum of the residuals, so
-                that checkpoints do not grow with the job. A resume is then not exact.
-            walltime: A time limit, such as "4h". The script writes a checkpoint and exits before
-                the time limit.
-            abort_s: A timeout for detecting hangs. If no training step completes within the
-                timeout, all ranks abort with exit code 71.
-            ignore_warnings: Suppresses warnings about state that would be lost when the run
-                resumes. Pass a list of warning categories, or True for all categories.
-            batch: A policy that adapts the batch size during training. With a batch size policy,
-                call `optimizer.step()` only when `update_due()` returns True.
-            lr_scaling: How the learning rate is scaled when the batch size changes.
-            diversity: Pass True, "euclidean" or "optimizer" to measure and log the gradient
-                diversity.
-            **objects: Additional objects to checkpoint, such as `loader=loader`.
+        The arguments have the same meaning as in `hpctrain.track`, which explains them.
 
         Raises:
             UsageError: One of the objects cannot be saved in a checkpoint, or another job is using

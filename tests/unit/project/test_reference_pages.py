@@ -47,6 +47,16 @@ def test_every_public_function_is_listed():
     assert {*python_api.FUNCTIONS, "__version__"} == set(hpctrain.__all__)
 
 
+def assert_arguments_are_explained(docstring, parameters):
+    """A docstring explains its arguments in order, or refers to `hpctrain.track` for some."""
+    explained = docstring.items("Args")
+    elsewhere = {}
+    if "`hpctrain.track`, which explains them" in " ".join(" ".join(docstring.paragraphs).split()):
+        elsewhere = Definition.find("hpctrain.custom_loop.track", "track").docstring.items("Args")
+    expected = [name for name in parameters if name in explained or name not in elsewhere]
+    assert list(explained) == expected
+
+
 @pytest.mark.parametrize(
     ("module", "name"),
     [
@@ -56,12 +66,12 @@ def test_every_public_function_is_listed():
 )
 def test_every_argument_is_explained(module, name):
     function = Definition.find(module, name)
-    assert list(function.docstring.items("Args")) == list(function.parameters)
+    assert_arguments_are_explained(function.docstring, function.parameters)
 
 
 def test_every_argument_of_the_lightning_callback_is_explained():
     callback = Definition.find("hpctrain.callbacks.lightning", "Track")
-    assert list(callback.docstring.items("Args")) == list(callback.member("__init__").parameters)
+    assert_arguments_are_explained(callback.docstring, callback.member("__init__").parameters)
 
 
 @pytest.mark.parametrize(("name", "module"), python_api.RETURNED_CLASSES.items())
@@ -71,7 +81,7 @@ def test_every_member_of_a_returned_object_is_explained(name, module):
     for method in set(cls.public_methods) - python_api.INTERNAL_METHODS:
         function = cls.member(method)
         assert function.docstring.paragraphs, method
-        assert list(function.docstring.items("Args")) == list(function.parameters), method
+        assert_arguments_are_explained(function.docstring, function.parameters)
 
 
 def test_every_hpctrain_variable_is_listed_or_internal(code):
