@@ -5,10 +5,7 @@ Its items are never read, because they may be random, and reading them may chang
 
 from __future__ import annotations
 
-import hashlib
 import math
-import os
-import zlib
 from collections.abc import Sequence, Sized
 from dataclasses import replace
 from pathlib import PurePath
@@ -21,7 +18,15 @@ from torch.utils.data import Subset, TensorDataset
 
 from hpctrain.data.loading.dict_dataset import DictToPairDataset
 from hpctrain.data.loading.validation_split import Rows
-from hpctrain.data.value_summary import MAX_VALUES, Summary, hash_texts, pick_rows, summarize_values
+from hpctrain.data.value_summary import (
+    MAX_VALUES,
+    Summary,
+    hash_bytes,
+    hash_last_name,
+    hash_texts,
+    pick_rows,
+    summarize_values,
+)
 
 _MAX_LISTED_VALUES = 1 << 20
 """The longest Python list that is converted to an array."""
@@ -109,7 +114,7 @@ def _summarize_orders(attributes: dict[str, np.ndarray]) -> dict[str, Summary]:
 
 
 def _hash_sorted_values(values: np.ndarray) -> str:
-    return hashlib.sha256(np.sort(values, axis=None).tobytes()).hexdigest()[:16]
+    return hash_bytes(np.sort(values, axis=None).tobytes())
 
 
 def _as_array(value: Any, n_items: int) -> np.ndarray | Tensor | None:
@@ -118,9 +123,7 @@ def _as_array(value: Any, n_items: int) -> np.ndarray | Tensor | None:
         value = value.select_dtypes("number").to_numpy() if value.size <= MAX_VALUES else None
     if isinstance(value, list) and len(value) == n_items <= _MAX_LISTED_VALUES:
         if all(isinstance(entry, str | PurePath) for entry in value):
-            # The folder of a file changes when the data are staged.
-            names = (os.path.basename(entry).encode(errors="replace") for entry in value)
-            value = [zlib.crc32(name) for name in names]
+            value = [hash_last_name(entry) for entry in value]
         if all(isinstance(entry, int | float | np.number) for entry in value):
             value = np.array(value)
     if type(value) is Tensor:

@@ -6,7 +6,6 @@ file keeps it. It is made from a few blocks, and can therefore miss a small edit
 
 from __future__ import annotations
 
-import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from hpctrain.data.file_io import DecompressingReader, detect_compression, read_
 from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
 from hpctrain.data.sources.image_folder import ImageFileDataset
 from hpctrain.data.spec import DataSets, Samples
+from hpctrain.data.value_summary import hash_bytes
 from hpctrain.errors import DataError
 
 _START_BYTES = 1 << 20
@@ -27,7 +27,7 @@ _FILES_PER_FOLDER = 256
 _BLOCKS_PER_FOLDER = 2 * _FILES_PER_FOLDER
 _GZIP_TRAILER_BYTES = 8
 _CHUNKS = " chunks"
-"""Ends the key of a Zarr array's second hash, which an older checkpoint may lack."""
+"""Ends the key of a Zarr array's second hash, which a checkpoint may lack."""
 
 
 class _FileHash(NamedTuple):
@@ -162,7 +162,7 @@ def _hash_file(path: Path) -> _FileHash:
         # A plain file of token ids can begin with a compression format's magic bytes by chance.
         return _FileHash("", "", _hash_blocks(path, _BLOCKS_PER_FILE))
     if len(start) < _START_BYTES:
-        return _FileHash(_hash(start), storage, "")
+        return _FileHash(hash_bytes(start), storage, "")
     if storage == ".gz":
         # gzip ends with a checksum of the unpacked data, whereas its header holds a name and a
         # time. The checksum is zero if the file ends with an empty member, as bgzip writes it.
@@ -170,8 +170,8 @@ def _hash_file(path: Path) -> _FileHash:
             file.seek(-_GZIP_TRAILER_BYTES, os.SEEK_END)
             trailer = file.read()
         if any(trailer):
-            return _FileHash(_hash(start), storage, trailer.hex())
-    return _FileHash(_hash(start), storage, _hash_blocks(path, _BLOCKS_PER_FILE))
+            return _FileHash(hash_bytes(start), storage, trailer.hex())
+    return _FileHash(hash_bytes(start), storage, _hash_blocks(path, _BLOCKS_PER_FILE))
 
 
 def _hash_folder(files: Sequence[str]) -> _FileHash:
@@ -185,13 +185,9 @@ def _hash_folder(files: Sequence[str]) -> _FileHash:
     chosen = (Path(files[index * len(files) // count]) for index in range(count))
     n_blocks = min(_BLOCKS_PER_FOLDER // count, _BLOCKS_PER_FILE)
     hashes = [_hash_blocks(file, n_blocks) for file in chosen]
-    return _FileHash("", "folder", _hash(os.fsencode(names + "".join(hashes))))
+    return _FileHash("", "folder", hash_bytes(os.fsencode(names + "".join(hashes))))
 
 
 def _hash_blocks(path: Path, n_blocks: int) -> str:
     """Hash the size of a file and some blocks from its start to its end."""
-    return _hash(f"{path.stat().st_size} ".encode() + read_spread_blocks(path, n_blocks))
-
-
-def _hash(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:16]
+    return hash_bytes(f"{path.stat().st_size} ".encode() + read_spread_blocks(path, n_blocks))

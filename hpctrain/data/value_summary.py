@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import math
+import os
+import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -97,4 +99,14 @@ def _estimate_rounding(values_N: np.ndarray) -> float:
 
 def hash_texts(texts: Iterable[str]) -> str:
     """Return a short hash of texts in their order."""
-    return hashlib.sha256("\0".join(texts).encode(errors="replace")).hexdigest()[:16]
+    return hash_bytes("\0".join(texts).encode(errors="replace"))
+
+
+def hash_bytes(content: bytes) -> str:
+    """Return a hash of 16 hexadecimal digits."""
+    return hashlib.sha256(content).hexdigest()[:16]
+
+
+def hash_last_name(text: str | os.PathLike[str]) -> int:
+    """Hash a text. Of a path only the last name counts, which stays when the files are copied."""
+    return zlib.crc32(os.path.basename(text).encode(errors="replace"))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 import os
 import re
-import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sized
 from pathlib import PurePath
@@ -24,6 +23,7 @@ from torch.utils.data import IterableDataset
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.loader import held_columns
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
+from hpctrain.data.value_summary import hash_last_name
 
 _PROJECTIONS = 8
 _TOLERANCE_OF_SPREAD = 0.02
@@ -161,13 +161,8 @@ def _split_fields(row: Any, name: str, depth: int) -> Iterator[tuple[str, Any]]:
 
 def _to_matrix(values: list[Any]) -> NDArray[np.float64]:
     """Return a field's values as rows of numbers, padded with zeros."""
-    rows = [[_hash_text(value)] if isinstance(value, str) else value for value in values]
+    rows = [[hash_last_name(value)] if isinstance(value, str) else value for value in values]
     values_BD = np.zeros((len(rows), max(map(len, rows))))
     for index, row in enumerate(rows):
         values_BD[index, : len(row)] = row
     return values_BD
-
-
-def _hash_text(text: str) -> int:
-    """Hash a text. Of a path only the last name counts, which stays when the files are copied."""
-    return zlib.crc32(os.path.basename(text).encode(errors="replace"))
