@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import sys
 import sysconfig
 from collections import deque
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from hpctrain.data.shared_rng import GLOBAL_RNGS
+from hpctrain.params import stateful_objects
 
 _MAX_COPIED_BYTES = 256 << 20
 """Buffers are always copied, and other tensors up to this total, so that large weights are not."""
@@ -45,7 +45,7 @@ def preserve_generators() -> Iterator[None]:
 
 
 @contextmanager
-def preserve_module(module: nn.Module) -> Iterator[Callable[[], list[str]]]:
+def preserve_module(module: nn.Module) -> Iterator[Callable[[], list[bytes]]]:
     """Restore the generators, and everything that a module holds, after the block. Local.
 
     Yields:
@@ -60,7 +60,7 @@ def preserve_module(module: nn.Module) -> Iterator[Callable[[], list[str]]]:
         raise SnapshotError(f"the model's state could not be saved: {error!r}") from error
     try:
         with preserve_generators():
-            yield lambda: [_serialize(read()) for read in snapshot.generator_readers]
+            yield lambda: [stateful_objects.rng_state_bytes(rng) for rng in snapshot.generators]
     finally:
         failure = None
         for restore in snapshot.restorers:
@@ -77,7 +77,7 @@ class _Snapshot:
 
     def __init__(self, module: nn.Module) -> None:
         self.restorers: list[Callable[[], object]] = []
-        self.generator_readers: list[Callable[[], object]] = []
+        self.generators: list[object] = []
         self._seen: dict[int, object] = {}
         """The visited objects, which are kept so that no other one gets their id."""
         self._buffers = {id(buffer) for buffer in module.buffers()}
@@ -127,20 +127,10 @@ class _Snapshot:
             self.restorers.append(partial(tensor.detach().copy_, values))
 
     def _add_generator(self, value: Any) -> None:
-        read: Any
-        write: Any
-        if isinstance(value, torch.Generator | np.random.RandomState):
-            read, write = value.get_state, value.set_state
-        elif isinstance(value, np.random.Generator):
-            read = partial(getattr, value.bit_generator, "state")
-            write = partial(setattr, value.bit_generator, "state")
-        elif type(value) is random.Random:
-            read, write = value.getstate, value.setstate
-        else:
-            return
-        self.generator_readers.append(read)
-        state = read()
-        self.restorers.append(lambda: write(state))
+        if stateful_objects.is_rng(value):
+            self.generators.append(value)
+            state = stateful_objects.get_object_state(value)
+            self.restorers.append(partial(stateful_objects.restore_object_state, value, state))
 
     def _may_copy(self, n_bytes: int) -> bool:
         fits = self._copied_bytes + n_bytes <= _MAX_COPIED_BYTES
@@ -155,12 +145,6 @@ class _Snapshot:
             return False
         file = getattr(sys.modules.get(name), "__file__", None)
         return package == self._package or bool(file and not file.startswith(_LIBRARY_FOLDERS))
-
-
-def _serialize(state: Any) -> str:
-    """Return a generator's state as text that shows all of its numbers."""
-    with np.printoptions(threshold=sys.maxsize):
-        return repr(state.tolist() if isinstance(state, Tensor) else state)
 
 
 def _restore_items(container: Any, items: list[Any]) -> None:

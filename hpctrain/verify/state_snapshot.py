@@ -8,7 +8,6 @@ read.
 from __future__ import annotations
 
 import logging
-import random
 import sys
 import zlib
 from collections import deque
@@ -24,6 +23,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpctrain import torch_compat
+from hpctrain.params.stateful_objects import is_rng, rng_state_bytes
 from hpctrain.verify.training_trace import is_user_file
 
 OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "data"]
@@ -49,7 +49,6 @@ _LIBRARY_ATTRIBUTES = (
 )  # fmt: skip
 """The only attributes that are followed in a library's object, such as a trainer."""
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
-_RNG_TYPES = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 
 
 class ValueSummary(NamedTuple):
@@ -109,8 +108,8 @@ def summarize_value(obj: Any) -> ValueSummary | None:
         return ValueSummary(f"{obj:.7g}", "float", np.nan_to_num(np.array([obj])))
     if obj is None or isinstance(obj, int | str):
         return ValueSummary(f"{obj!r:.60}", obj)
-    if isinstance(obj, _RNG_TYPES):
-        bits = zlib.crc32(_rng_state_bytes(obj))
+    if is_rng(obj):
+        bits = zlib.crc32(rng_state_bytes(obj))
         return ValueSummary(f"the random state {bits:08x}", bits)
     with suppress(TypeError, ValueError, RuntimeError):  # a type without numbers, or freed storage
         if isinstance(obj, np.ndarray):
@@ -119,17 +118,6 @@ def summarize_value(obj: Any) -> ValueSummary | None:
         if isinstance(obj, Tensor):
             return _summarize_tensor(obj)
     return None
-
-
-def _rng_state_bytes(rng: Any) -> bytes:
-    if isinstance(rng, torch.Generator):
-        return rng.get_state().numpy().tobytes()
-    if isinstance(rng, np.random.RandomState):
-        state: Any = rng.get_state(legacy=False)["state"]
-        return repr({name: np.asarray(part).tolist() for name, part in state.items()}).encode()
-    if isinstance(rng, np.random.Generator):
-        return repr(rng.bit_generator.state).encode()
-    return b"" if isinstance(rng, random.SystemRandom) else repr(rng.getstate()).encode()
 
 
 def _summarize_tensor(tensor: Tensor) -> ValueSummary:
@@ -246,7 +234,7 @@ class ScriptStateCollector:
         if isinstance(obj, nn.Parameter) and kind != "object":
             # A parameter is recorded through its module or its optimizer instead.
             return
-        is_generator = isinstance(obj, _RNG_TYPES)
+        is_generator = is_rng(obj)
         # An RNG is summarized below, once, however many variables refer to it.
         value = None if is_generator else summarize_value(obj)
         if value is None:

@@ -6,16 +6,14 @@ passes have left in it, such as a shard counter or an advanced generator, is los
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-import numpy as np
-import torch
 from torch.utils.data import IterableDataset
 
 from hpctrain.custom_loop.core.guard import never_raises
+from hpctrain.params.stateful_objects import is_rng, rng_state_bytes
 
 _COMPARED_ITEMS = 64
 """The number of a list's leading items that show whether it was reordered."""
@@ -76,12 +74,6 @@ def _summarize_attributes(stream: Any) -> dict[str, object]:
                     item if isinstance(item, int | str) else id(item)
                     for item in value[:_COMPARED_ITEMS]
                 ]
-            elif type(value) is random.Random:
-                summary[name] = value.getstate()
-            elif isinstance(value, np.random.Generator):
-                summary[name] = repr(value.bit_generator.state)
-            elif isinstance(value, np.random.RandomState):
-                summary[name] = repr(value.get_state())
-            elif isinstance(value, torch.Generator):
-                summary[name] = value.get_state().tolist()
+            elif is_rng(value):
+                summary[name] = rng_state_bytes(value)
     return summary

@@ -9,7 +9,6 @@ loaded before.
 
 from __future__ import annotations
 
-import random
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -18,7 +17,6 @@ from threading import get_ident
 from typing import Any
 
 import numpy as np
-import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, Sampler
 
@@ -28,7 +26,12 @@ from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex, tempora
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.params.state_serialization import serialize
-from hpctrain.params.stateful_objects import restore_object_state
+from hpctrain.params.stateful_objects import (
+    RNG_KINDS,
+    get_object_state,
+    is_rng,
+    restore_object_state,
+)
 
 _UNSUPPORTED = object()
 _DATASET_ATTRS = frozenset({"dataset", "data_source"})
@@ -110,14 +113,9 @@ class SamplerAttributeState:
 
 def _copy_attribute(value: Any) -> Any:
     """Return a savable copy of an attribute, or `_UNSUPPORTED`. An RNG gives {kind: state}."""
-    if isinstance(value, torch.Generator):
-        return {"torch": value.get_state()}
-    if isinstance(value, random.Random):
-        return {"python": value.getstate()}
-    if isinstance(value, np.random.Generator):
-        return {"numpy": dict(value.bit_generator.state)}
-    if isinstance(value, np.random.RandomState):
-        return {"numpy legacy": value.get_state(legacy=False)}
+    if is_rng(value):
+        kind = next(kind for kind, cls in RNG_KINDS.items() if isinstance(value, cls))
+        return {kind: get_object_state(value)}
     if isinstance(value, (list, np.ndarray)):  # copied, as they may be shuffled in place
         return value.copy()
     if isinstance(value, Tensor):
@@ -127,14 +125,10 @@ def _copy_attribute(value: Any) -> Any:
 
 def _create_rng(kind: str, state: Any) -> Any:
     """Return a new random generator that can load a state from `_copy_attribute`."""
-    if kind == "torch":
-        return torch.Generator()
-    if kind == "python":
-        return random.Random()  # noqa: S311
     if kind == "numpy":
         bit_generator_class = getattr(np.random, state["bit_generator"])
         return np.random.Generator(bit_generator_class())
-    return np.random.RandomState()  # noqa: NPY002
+    return RNG_KINDS[kind]()
 
 
 _SEED_BLOCK_SIZE = 1024

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
-RNG_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 _MAX_NESTING = 3
 
 

@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import torch
 
-from hpctrain.custom_loop.loader.wrappers import RNG_TYPES
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS
 from hpctrain.params import stateful_objects
 
@@ -45,9 +44,7 @@ def find_generators(objects: Mapping[str, Any], gpu: torch.device | None) -> dic
 
 def _search(path: str, value: Any, levels: int) -> Iterator[tuple[str, Any]]:
     """Yield the generators in a value and in its containers, with their paths."""
-    if isinstance(value, random.SystemRandom):  # it has no state
-        return
-    if isinstance(value, RNG_TYPES):
+    if stateful_objects.is_rng(value):
         yield path, value
     elif levels:
         for key, member in islice(_list_members(value), _MAX_MEMBERS):
@@ -68,9 +65,7 @@ def get_state(generator: Any) -> bytes:
     """Return a generator's state."""
     if isinstance(generator, torch.device):
         return torch.cuda.get_rng_state(generator).numpy().tobytes()
-    if hasattr(generator, "manual_seed"):  # a torch generator
-        return bytes(generator.get_state().numpy())
-    return json.dumps(stateful_objects.get_object_state(generator)).encode()
+    return stateful_objects.rng_state_bytes(generator)
 
 
 def set_state(generator: Any, state: bytes) -> None:

@@ -38,7 +38,7 @@ from hpctrain.transport.communicator import Communicator
 _RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
 _LOADER_TYPES = (DataLoader, PositionTrackingLoader)
-_MEMBER_TYPES = (*_LOADER_TYPES, *wrappers.RNG_TYPES)
+_MEMBER_TYPES = (*_LOADER_TYPES, *stateful_objects.RNG_TYPES)
 """The types to search a wrapper for. A loader's own generators are saved with that loader."""
 
 
@@ -101,7 +101,7 @@ class ScriptCheckpointState:
         saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {n: o for n, o in saved.items() if isinstance(o, PositionTrackingLoader)}
-        generators = {n: o for n, o in self.objects.items() if isinstance(o, wrappers.RNG_TYPES)}
+        generators = {n: o for n, o in self.objects.items() if stateful_objects.is_rng(o)}
         for loader in self.loaders.values():
             loader.lookahead.rng = rng
             loader.lookahead.generators = generators
