@@ -9,6 +9,7 @@ import typer
 from hpctrain.cli.arguments import ConfigArgument, SetOption
 from hpctrain.cli.console_output import print_escaped
 from hpctrain.errors import UsageError
+from hpctrain.runs.text_table import align_columns
 
 
 def config(
@@ -58,11 +59,12 @@ def config(
             tree["exchange"].pop(key, None)
         print_escaped(dict_to_toml(with_printed_spelling(redact_config(tree))), end="")
         return
-    rows = list(loaded.iter_values_with_sources())
-    width = max(len(f"{key} = {value}") for key, value, _ in rows)
-    for key, value, origin_name in rows:
-        assignment = f"{printed_spelling(key)} = {value}"
-        print_escaped(f"{assignment:<{width}}  # {origin_name}")
+    rows = [
+        (f"{printed_spelling(key)} = {value}", f"# {source}")
+        for key, value, source in loaded.iter_values_with_sources()
+    ]
+    for line in align_columns(rows, "<<"):
+        print_escaped(line)
 
 
 def _format_example_list(*, lists_all: bool) -> str:
@@ -95,12 +97,7 @@ def _format_example_list(*, lists_all: bool) -> str:
         without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
         data_set = example_dataset_name(data) or without_download
         rows.append((name, data_set, purpose))
-    name_width = max(len(name) for name, _, _ in rows)
-    data_width = max(len(data_set) for _, data_set, _ in rows)
-    lines = [
-        f"{name:<{name_width}}  {data_set:<{data_width}}  {purpose}".rstrip()
-        for name, data_set, purpose in rows
-    ]
+    lines = align_columns(rows, "<<<")
     usage = "hpctrain config --example NAME > NAME.toml, and hpctrain data NAME for its dataset"
     return "\n".join([*lines, "", *others, f"next: {usage}", ""])
 

@@ -18,6 +18,7 @@ from hpctrain.runs.schedulers.registry import detect_scheduler
 from hpctrain.runs.status import RunStatus, is_running, read_status
 from hpctrain.runs.status_text import format_age
 from hpctrain.runs.text_escaping import escape_to_single_line
+from hpctrain.runs.text_table import align_columns
 from hpctrain.units import UNKNOWN
 
 _COLUMNS = ("state", "step", "loss", "validation", "job", "updated", "run")
@@ -51,14 +52,7 @@ def format_run_table(root: Path) -> str:
         return ""
     lines.sort(reverse=True)
     rows = [_COLUMNS, *(tuple(map(escape_to_single_line, cells)) for _, cells in lines)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(_align_table_row(cells, widths) for cells in rows)
-
-
-def _align_table_row(cells: Sequence[str], widths: Sequence[int]) -> str:
-    state, *numbers, run = cells
-    aligned = (text.rjust(width) for text, width in zip(numbers, widths[1:], strict=False))
-    return "  ".join([state.ljust(widths[0]), *aligned, run])
+    return "\n".join(align_columns(rows, "<>>>>><"))
 
 
 def _build_run_table_row(run: Path, queue: Iterable[QueuedJob]) -> _Row | None:

@@ -20,6 +20,7 @@ from hpctrain.analysis.plan.forecast import (
 from hpctrain.analysis.plan.memory import ACTIVATION_SHARE, training_state_bytes, usable_bytes
 from hpctrain.analysis.plan.methods import ADVISED_METHODS, METHODS, Method
 from hpctrain.analysis.plan.network import Network
+from hpctrain.runs.text_table import align_columns
 from hpctrain.units import format_bytes, format_duration
 
 _HEADINGS = (
@@ -78,9 +79,7 @@ def _format_rate(bytes_per_s: float) -> str:
 def format_table(results: Sequence[ScalingForecast]) -> Iterator[str]:
     """Yield the table of the methods whose steps to the same loss are known. Pure."""
     rows = [_HEADINGS, *(_format_cells(fc) for fc in results if fc.relative_steps)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        yield "  ".join(cell.rjust(width) for cell, width in zip(row, widths, strict=True))
+    return align_columns(rows, ">" * len(_HEADINGS))
 
 
 def _format_cells(fc: ScalingForecast) -> tuple[str, ...]:

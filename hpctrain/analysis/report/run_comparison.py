@@ -21,10 +21,10 @@ from hpctrain.analysis.report.run_history import (
 from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.text_escaping import escape_to_single_line
+from hpctrain.runs.text_table import align_columns
 from hpctrain.units import UNKNOWN, format_bytes, format_duration
 
 _AFTER_KEY_DOT = re.compile(r"(?<=\.)(?=[a-z])")
-_COLUMN_GAP = "  "
 
 
 def format_number(value: float) -> str:
@@ -234,14 +234,13 @@ def _column_with_heading(head: str, cells: Sequence[str]) -> list[str]:
 
 def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[str]:
     """Lay out columns in blocks that fit `width`, repeating the first column in each block."""
-    first, *others = [[c.rjust(max(map(len, column))) for c in column] for column in columns]
-    first = [cell.strip().ljust(len(cell)) for cell in first]
+    first, *others = columns
     lines: list[str] = []
     while others:
         count = 1
         while count < len(others) and _table_width([first, *others[: count + 1]]) <= width:
             count += 1
-        shown = [_COLUMN_GAP.join(row).rstrip() for row in zip(first, *others[:count], strict=True)]
+        shown = align_columns(list(zip(first, *others[:count], strict=True)), "<" + ">" * count)
         if lines:
             lines.append("")
         lines += [line for line in shown if line]
@@ -250,4 +249,4 @@ def _wrap_table_columns(columns: Sequence[Sequence[str]], width: int) -> list[st
 
 
 def _table_width(columns: Sequence[Sequence[str]]) -> int:
-    return sum(len(column[0]) for column in columns) + len(_COLUMN_GAP) * (len(columns) - 1)
+    return len("  ".join(max(column, key=len) for column in columns))
