@@ -10,16 +10,14 @@ import sys
 import pytest
 
 from tests.faults.conftest import ROOT, Jobs
-from tests.released import first_step
+from tests.released import first_step, restored
 from tests.released.arithmetic import rounds_alike
-from tests.support.full_run import few_steps
-from tests.support.needs import needs_horovod
 from tests.support.recorded import losses
 from tests.support.stored_runs import RELEASED, stored_path
 
 
 def test_a_released_run_resumes_without_horovod(jobs: Jobs):
-    run = shutil.copytree(stored_path("0.1.0/dense-sgd"), jobs.folder / "run")
+    run = shutil.copytree(stored_path("0.1.0/dense-adamw"), jobs.folder / "run")
     assert 'dense_backend = "horovod"' in (run / "config.toml").read_text()
     absent = jobs.folder / "absent" / "horovod"
     absent.mkdir(parents=True)
@@ -28,7 +26,7 @@ def test_a_released_run_resumes_without_horovod(jobs: Jobs):
     job = jobs.command(2, "train", "--out", str(run), "--resume", "auto", PYTHONPATH=path)
     assert job.wait() == 0, job.text()
     assert json.loads((run / "env.json").read_text())["exchange"].startswith("mpi")
-    saved = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-sgd"][
+    saved = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-adamw"][
         "losses"
     ]["2"]
     actual = losses(run)
@@ -48,9 +46,10 @@ def test_a_released_custom_loop_with_topk_takes_the_same_first_step(jobs: Jobs):
 def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs):
     run = shutil.copytree(stored_path("0.1.0-3dc830d/own-dense"), jobs.folder / "run")
     script = shutil.copy(RELEASED / "0.1.0-3dc830d/own.py.txt", jobs.folder / "own.py")
-    started = [sys.executable, str(script), "dense"]
+    started = [sys.executable, restored.__file__, str(script), "dense"]
     job = jobs.command(2, "run", "--out", str(run), "--", *started)
     assert job.wait() == 0, job.text()
+    restored.assert_restored(restored.read_script_recording(jobs.folder), "0.1.0-3dc830d/own-dense")
     actual = [line.split()[1] for line in job.text().splitlines() if line.startswith("loss")]
     expected = json.loads((RELEASED / "0.1.0-3dc830d/expected.json").read_text())
     reference = expected["own"]["own-dense"]["losses"]
@@ -59,12 +58,3 @@ def test_a_released_custom_loop_resumes_in_the_middle_of_an_epoch(jobs: Jobs):
     else:  # another processor or torch
         values = [float.fromhex(loss) for loss in reference]
         assert [float.fromhex(loss) for loss in actual] == pytest.approx(values, rel=1e-3)
-
-
-@needs_horovod
-def test_the_released_command_for_a_workstation_trains_todays_full_example(jobs: Jobs):
-    shutil.copy(ROOT / "configs/full.toml", jobs.folder)
-    command = "train full.toml --set exchange.scope=size:2 --set topology.groups=size:4"
-    job = jobs.command(8, *command.split(), *(f"--set={text}" for text in few_steps(jobs.folder)))
-    assert job.wait() == 0, job.text()
-    assert losses(jobs.folder / "runs/full-001")

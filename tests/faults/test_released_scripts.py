@@ -12,7 +12,7 @@ from importlib.metadata import version
 import pytest
 
 from tests.faults.conftest import Jobs
-from tests.released import first_step
+from tests.released import first_step, restored
 from tests.released.arithmetic import rounds_alike
 from tests.support.stored_runs import RELEASED, stored_path
 
@@ -26,7 +26,7 @@ LIBRARIES = {"lightning": ["lightning"], "transformers": ["transformers", "accel
 
 
 def resume_and_compare(jobs: Jobs, name: str) -> None:
-    """Resume a script's run, and compare every loss, or with top-k the first step."""
+    """Resume a script's run, and compare its restored tensors and its position in the data."""
     libraries = LIBRARIES.get(name, [])
     release = RELEASES[RELEASE_OF[name]]
     folder = RELEASED / RELEASE_OF[name]
@@ -34,21 +34,22 @@ def resume_and_compare(jobs: Jobs, name: str) -> None:
     shutil.copy(folder / "script.py.txt", jobs.folder / "script.py")
     ranks = len(release["scripts"][name]["losses"])
     stored_name = f"{folder.name}/{name}"
-    is_topk = stored_name in first_step.TOPK_SCRIPTS
-    recorder = [first_step.__file__] if is_topk else []
-    job = jobs.command(ranks, "run", "--ddp", "--out", str(run), *recorder, "script.py", name)
+    script = [restored.__file__, "script.py", name]
+    job = jobs.command(ranks, "run", "--ddp", "--out", str(run), *script)
     assert job.wait() == 0, job.text()
     status = json.loads((run / "status.json").read_text())
     assert (status["state"], status["attempt"]) == ("complete", 2)
     assert status["step"] == release["scripts"][name]["steps"]
-    if is_topk:
-        recording = first_step.read_script_recording(jobs.folder)
-        first_step.assert_same_first_step(recording, stored_name)
-        return
+    restored.assert_restored(restored.read_script_recording(jobs.folder), stored_name)
+    assert job.text().count(restored.NOTICE) == 1
     same_libraries = all(version(item) == release["libraries"][item] for item in libraries)
     bitwise = same_libraries and rounds_alike(release)
-    for rank, expected in enumerate(release["scripts"][name]["losses"]):
+    for rank in range(ranks):
+        expected = release["scripts"][name]["losses"][rank]
         actual = [*map(float, (jobs.folder / f"losses.{rank}").read_text().split())]
+        assert len(actual) == len(expected)
+        if stored_name in first_step.TOPK_SCRIPTS:  # rounding and today's rules change later steps
+            actual, expected = actual[:1], expected[:1]
         assert actual == (expected if bitwise else pytest.approx(expected, rel=1e-3)), (
             f"rank {rank}"
         )

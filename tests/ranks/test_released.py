@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
     run = rank_tmp_path / "run"
     if comm.rank == 0:
-        shutil.copytree(stored_path("0.1.0/dense-sgd"), run)
+        shutil.copytree(stored_path("0.1.0/dense-adamw"), run)
     comm.barrier()
     run_training(
         ProcessGroupInfo(comm),
@@ -27,7 +27,7 @@ def test_a_released_run_resumes_with_equal_losses(comm, rank_tmp_path):
         TrainCommandOptions(out=run, resume="auto"),
     )
     comm.barrier()
-    released = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-sgd"]
+    released = json.loads((RELEASED / "0.1.0/expected.json").read_text())["runs"]["dense-adamw"]
     expected = released["losses"]["2"]
     actual = {
         f"step {step}": loss for step, loss in losses(run).items() if step > released["stopped"]

@@ -146,6 +146,8 @@ def assert_same_first_step(actual: Recording, name: str) -> None:
     for moment, tolerance in (("restored", 0), ("stepped", 1e-5)):
         assert expected[moment]
         for key, value in expected[moment].items():
+            if key.endswith(".bucket_version"):  # it is no longer saved
+                continue
             wanted = torch.as_tensor(value, dtype=torch.float64)
             found = torch.as_tensor(actual[moment][key], dtype=torch.float64)
             # A sum can cancel, so its rounding is relative to the tensor's largest element.

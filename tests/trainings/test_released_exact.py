@@ -22,6 +22,7 @@ from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptio
 from hpctrain.transport.threads import run_threads
 from tests.released import first_step
 from tests.released.arithmetic import hash_weights, rounds_alike
+from tests.released.restored import NOTICE, assert_restored, record_restored
 from tests.support.recorded import lines
 from tests.support.stored_runs import RELEASED, stored_path
 
@@ -50,18 +51,23 @@ def run(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 @pytest.mark.parametrize("file", ["original", "stored"])
 @pytest.mark.parametrize("name", RUNS)
-def test_a_configured_run_resumes_exactly(name, file, run):
+def test_a_configured_run_resumes_exactly(name, file, run, capsys):
     expected = EXPECTED["runs"][name]
     config = load_config(Path(f"{name}.toml") if file == "original" else run / "config.toml")
     options = TrainCommandOptions(out=run, resume="auto")
     has_topk = "topk" in name
-    with first_step.record_first_step() if has_topk else nullcontext() as recording:
+    with (
+        record_restored() as restored,
+        first_step.record_first_step() if has_topk else nullcontext() as recording,
+    ):
         outcomes = run_threads(
             expected["ranks"],
             lambda comm: run_training(ProcessGroupInfo(comm), config, options),
             node_of=range(expected["ranks"]),
         )
     assert all(outcome.complete for outcome in outcomes)
+    assert_restored(restored, f"{RELEASE.name}/{name}")
+    assert NOTICE not in capsys.readouterr().err
     first_line = next(line for line in lines(run) if line["attempt"] == 2)
     assert first_line["step"] == expected["stopped"] + 1
     resumed = [line for line in lines(run, "eval") if line["step"] > expected["stopped"]]
@@ -77,11 +83,13 @@ def test_a_configured_run_resumes_exactly(name, file, run):
 
 
 @pytest.mark.parametrize("name", EXPECTED["scripts"])
-def test_a_script_resumes_exactly(name, run):
+def test_a_script_resumes_exactly(name, run, capsys):
     expected = EXPECTED["scripts"][name]["losses"]
     train = runpy.run_path(str(RELEASE / "script.py.txt"))["train"]
-    with first_step.record_first_script_step() as recording:
+    with record_restored() as restored, first_step.record_first_script_step() as recording:
         losses, *_ = run_threads(4, lambda comm: train(comm, run), node_of=range(4))
+    assert_restored(restored, f"{RELEASE.name}/{name}")
+    assert NOTICE not in capsys.readouterr().err
     assert len(losses) == len(expected)
     first_step.assert_same_first_step(recording, f"{RELEASE.name}/{name}")
     if rounds_alike(EXPECTED):

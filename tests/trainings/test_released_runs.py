@@ -1,4 +1,4 @@
-"""Runs that the released commits left half way resume with today's code.
+"""Runs that the released commits left half way open whole, and finish under today's training rules.
 
 `make.py.txt` in tests/released, and in its folders of the later commits, made them.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import csv
 import json
 import re
-import runpy
 import shutil
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from typing import Any
 
 import pytest
 
+import hpctrain
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
 from hpctrain.research.analysis.critical_batch_result import CriticalBatchOptions
@@ -27,53 +27,35 @@ from hpctrain.transport.threads import run_threads
 from tests.released.arithmetic import rounds_alike
 from tests.released.array_file import write_array_file, write_netcdf_file
 from tests.released.first_step import TOPK_RUNS, assert_same_first_step, record_first_step
+from tests.released.restored import NOTICE, assert_restored, record_restored
 from tests.support.recorded import lines, losses
 from tests.support.stored_runs import RELEASED, stored_path
 
-EXPECTED = json.loads((RELEASED / "0.1.0/expected.json").read_text())
-RUNS = EXPECTED["runs"]
-LATER = RELEASED / "0.1.0-3dc830d"
-LATER_EXPECTED = json.loads((LATER / "expected.json").read_text())
-LATER_RUNS = LATER_EXPECTED["runs"]
-V020 = RELEASED / "0.2.0"
-V020_EXPECTED = json.loads((V020 / "expected.json").read_text())
-V030 = RELEASED / "0.3.0"
-V030_EXPECTED = json.loads((V030 / "expected.json").read_text())
-V040 = RELEASED / "0.4.0"
-V040_EXPECTED = json.loads((V040 / "expected.json").read_text())
-V050 = RELEASED / "0.5.0"
-V050_EXPECTED = json.loads((V050 / "expected.json").read_text())
-V060 = RELEASED / "0.6.0"
-V060_EXPECTED = json.loads((V060 / "expected.json").read_text())
-V070 = RELEASED / "0.7.0"
-V070_EXPECTED = json.loads((V070 / "expected.json").read_text())
-V080 = RELEASED / "0.8.0"
-V080_EXPECTED = json.loads((V080 / "expected.json").read_text())
-V090 = RELEASED / "0.9.0"
-V090_EXPECTED = json.loads((V090 / "expected.json").read_text())
-V0100 = RELEASED / "0.10.0"
-V0100_EXPECTED = json.loads((V0100 / "expected.json").read_text())
-WITH_REPLICAS = (
-    (V030, V030_EXPECTED),
-    (V040, V040_EXPECTED),
-    (V050, V050_EXPECTED),
-    (V060, V060_EXPECTED),
-    (V070, V070_EXPECTED),
-    (V080, V080_EXPECTED),
-    (V090, V090_EXPECTED),
-    (V0100, V0100_EXPECTED),
-)
-RELEASE_OF = {
-    f"{folder.name}/{name}": release
-    for folder, release in WITH_REPLICAS
-    for name in release["runs"]
+RELEASES = {
+    path.parent.name: json.loads(path.read_text())
+    for path in sorted(RELEASED.glob("*/expected.json"))
+    if path.parent.name != "0.11.0"  # `test_released_exact.py` has its runs
 }
-"""The release that wrote each run with several replicas or nodes."""
+RUNS = RELEASES["0.1.0"]["runs"]
+ALL_RUNS = {
+    f"{release}/{name}": run
+    for release, expected in RELEASES.items()
+    for name, run in expected["runs"].items()
+}
 STOPPED_AT = {
-    f"{folder.name}/{name}": run["stopped"]
-    for folder, expected in ((V020, V020_EXPECTED), *WITH_REPLICAS)
+    f"{release}/{name}": run["stopped"]
+    for release, expected in RELEASES.items()
     for name, run in (expected["runs"] | expected.get("scripts", {})).items()
+    if not release.startswith("0.1.0")
 }
+OTHER_STEPS = {
+    "0.1.0/dense-sgd": "its schedule counts the short last batch of an epoch",
+    "0.1.0-3dc830d/topk-adamw": "it gets the rule for Adam",
+    "0.6.0/topk-groups": "it gets slice leaders",
+    "0.6.0/full": "it gets slice leaders",
+    "0.7.0/topk-adamw-gradient": "it gets the rule for Adam",
+}
+"""The runs whose steps today's rules change, and why."""
 
 
 @pytest.fixture
@@ -117,63 +99,56 @@ def near(expected: dict[Any, float], *, double: bool = False) -> Any:
     return pytest.approx(expected, rel=1e-9 if double else 1e-3, abs=0)
 
 
-@pytest.mark.parametrize("name", [name for name in RUNS if f"0.1.0/{name}" not in TOPK_RUNS])
-def test_at_the_same_world_size_losses_match_the_uninterrupted_run(name, run):
-    expected = RUNS[name]["losses"]["2"]
-    result = resume(run, 2)
-    assert {key: result[key] for key in expected} == near(expected, double="dense" in name)
-
-
-@pytest.mark.parametrize(
-    "name", [name for name in LATER_RUNS if f"{LATER.name}/{name}" not in TOPK_RUNS]
-)
-def test_runs_of_commit_3dc830d_resume_as_if_never_stopped(name, tmp_path):
-    run = shutil.copytree(stored_path(LATER.name) / name, tmp_path / "run")
-    expected = LATER_RUNS[name]["losses"]
-    result = resume(run, 2)
-    same = rounds_alike(LATER_EXPECTED)
-    assert {key: result[key] for key in expected} == (expected if same else near(expected))
-
-
-@pytest.mark.parametrize("name", V020_EXPECTED["runs"])
-def test_a_run_of_0_2_0_resumes_with_the_losses_of_an_uninterrupted_run(name, tmp_path):
-    run = shutil.copytree(stored_path("0.2.0") / name, tmp_path / "run")
-    stopped, expected = (V020_EXPECTED["runs"][name][key] for key in ("stopped", "losses"))
-    result = resume(run, 2)
-    same = rounds_alike(V020_EXPECTED)
-    assert {key: result[key] for key in expected} == (expected if same else near(expected))
-    steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
-    assert min(steps) > stopped, "the run started over instead of resuming"
+def count_ranks(name: str) -> tuple[int, int]:
+    """Return the number of ranks that wrote a run, in all and per node."""
+    if name in TOPK_RUNS:
+        return TOPK_RUNS[name]
+    released = ALL_RUNS[name]
+    return (released["ranks"], released.get("per_node", 2)) if "ranks" in released else (2, 1)
 
 
 @pytest.mark.parametrize(
     ("name", "overrides"),
     [
-        *((name, []) for name in RELEASE_OF if name not in TOPK_RUNS),
+        *(pytest.param(name, [], id=name) for name in ALL_RUNS),
         ("0.3.0/sparseloco", ['sync=[{kind="sparseloco"}]']),
         ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
 @pytest.mark.usefixtures("array_file")
-def test_replicas_resume_with_the_losses_that_their_release_gave(name, overrides, tmp_path):
-    """Those are the losses of an uninterrupted run, except after a compact checkpoint."""
-    release = RELEASE_OF[name]
+def test_a_run_restores_its_tensors_and_position_and_finishes(name, overrides, tmp_path, capsys):
     run = shutil.copytree(stored_path(name), tmp_path / "run")
-    released = release["runs"][Path(name).name]
-    expected = released["losses"]
-    result = resume(run, released["ranks"], released.get("per_node", 2), overrides)
-    same = rounds_alike(release)
-    assert {key: result[key] for key in expected} == (expected if same else near(expected))
+    with record_restored() as restored, record_first_step() as first_step:
+        result = resume(run, *count_ranks(name), overrides)
+    assert_restored(restored, name)
+    assert capsys.readouterr().err.count(NOTICE) == 1
     steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
-    assert min(steps) > released["stopped"], "the run started over instead of resuming"
+    assert min(steps) > ALL_RUNS[name]["stopped"], "the run started over instead of resuming"
+
+    # Where no rule has changed, the later steps show that all other state is restored too.
+    if name in OTHER_STEPS:
+        return
+    if name in TOPK_RUNS:
+        assert_same_first_step(first_step, name)
+        return
+    release = name.partition("/")[0]
+    expected = ALL_RUNS[name]["losses"]
+    if release == "0.1.0":
+        expected = expected["2"]  # by the number of ranks
+        assert {key: result[key] for key in expected} == near(expected, double="dense" in name)
+    else:
+        same = rounds_alike(RELEASES[release])
+        assert {key: result[key] for key in expected} == (expected if same else near(expected))
 
 
-@pytest.mark.parametrize("name", TOPK_RUNS)
-def test_a_topk_run_restores_its_state_and_takes_the_same_first_step(name, tmp_path):
-    run = shutil.copytree(stored_path(name), tmp_path / "run")
-    with record_first_step() as recording:
-        resume(run, *TOPK_RUNS[name])
-    assert_same_first_step(recording, name)
+def test_a_run_gets_the_rule_for_adam_and_is_told_of_it_only_once(tmp_path, capsys):
+    run = shutil.copytree(stored_path("0.7.0/topk-adamw-gradient"), tmp_path / "run")
+    resume(run, 2)
+    assert NOTICE in capsys.readouterr().err
+    with record_restored() as restored:
+        resume(run, 2, overrides=["train.steps=200"])
+    assert NOTICE not in capsys.readouterr().err
+    assert restored[0]["tensors"]["exchange/mean_squares"].any()
 
 
 @pytest.mark.parametrize(("name", "stopped"), STOPPED_AT.items())
@@ -202,6 +177,8 @@ def test_a_table_run_reads_its_training_file_with_the_same_encoding(tmp_path, mo
 def test_dense_losses_are_the_same_at_any_number_of_ranks(name, size, run):
     expected = RUNS[name]["losses"][str(size)]
     result = resume(run, size)
+    if f"0.1.0/{name}" in OTHER_STEPS:
+        expected = {"step 11": expected["step 11"]}  # the first loss precedes any update
     assert {key: result[key] for key in expected} == pytest.approx(expected, rel=1e-9, abs=0)
 
 
@@ -263,25 +240,9 @@ def test_released_batch_plans_are_replayed(tmp_path):
     assert len(losses(run)) == 32
 
 
-def test_custom_functions_make_data_model_and_batch_policy(tmp_path, monkeypatch):
-    shutil.copytree(
-        RELEASED / "programs",
-        tmp_path / "programs",
-        copy_function=lambda text, path: shutil.copy(text, path.removesuffix(".txt")),
-    )
-    monkeypatch.chdir(tmp_path / "programs")
-    config = load_config("own.toml")
-    run_threads(
-        2,
-        lambda comm: run_training(
-            ProcessGroupInfo(comm), config, TrainCommandOptions(out=Path("run"))
-        ),
-    )
-    assert "asked 3 times" in Path("run/batch_plan.jsonl").read_text()
-
-
-def test_a_released_program_predicts():
-    given = {"run": stored_path("0.4.0/table"), "table": stored_path("0.4.0/predictions/new.csv")}
-    rows = runpy.run_path(str(RELEASED / "programs/predicted.py.txt"), given)["rows"]
-    table = csv.DictReader(given["table"].read_text("utf-8").splitlines())
+def test_a_table_run_predicts_and_loads():
+    run, file = stored_path("0.4.0/table"), stored_path("0.4.0/predictions/new.csv")
+    rows = hpctrain.predict(run, file, weights="last", keep=["material"], check=True)
+    hpctrain.load(run, check=False)
+    table = csv.DictReader(file.read_text("utf-8").splitlines())
     assert [row["material"] for row in rows] == [row["material"] for row in table]

@@ -18,6 +18,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.released import first_step
+from tests.released.restored import assert_restored, record_restored
 from tests.support.recorded import lines
 from tests.support.stored_runs import RELEASED, stored_path
 
@@ -62,7 +63,7 @@ def test_a_configured_run_keeps_the_defaults(file, nodes, per_node, tmp_path):
 def test_a_script_keeps_the_defaults(nodes, per_node, tmp_path):
     run = shutil.copytree(stored_path(RELEASE.name) / SCRIPT, tmp_path / "run")
     train = runpy.run_path(str(RELEASE / "script.py.txt"))["train"]
-    with first_step.record_first_script_step() as recording:
+    with record_restored() as restored, first_step.record_first_script_step() as recording:
         run_threads(
             nodes * per_node,
             lambda comm: train(comm, run),
@@ -72,4 +73,5 @@ def test_a_script_keeps_the_defaults(nodes, per_node, tmp_path):
     assert (status["state"], status["attempt"]) == ("complete", 2)
     assert_sends_as_released(run, SCRIPT, nodes, per_node)
     if nodes == 8:
+        assert_restored(restored, f"{RELEASE.name}/{SCRIPT}")
         first_step.assert_same_first_step(recording, f"{RELEASE.name}/{SCRIPT}")
