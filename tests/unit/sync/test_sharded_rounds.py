@@ -285,3 +285,24 @@ def test_a_sum_larger_than_the_shared_memory_window_is_correct(node_of, monkeypa
             np.testing.assert_array_equal(vector_N, np.arange(1, n + 1) * (2**comm.size - 1))
 
     run_threads(len(node_of), program, node_of=node_of)
+
+
+def test_the_state_of_a_single_replica_is_recognized_without_its_layout():
+    """A single replica leaves its center behind, so several replicas must not be pulled to it."""
+    rules = [Elastic(every=2)]
+
+    def save(comm):
+        replica = Replica(comm, rules, [0])
+        replica.train(4)
+        return replica.model.state_dict(), replica.sync.rules.state()
+
+    def resume(comm):
+        replica = Replica(comm, rules, [0, 1, 2])
+        replica.model.load_state_dict(weights)
+        before = replica.weights()
+        replica.sync.rules.load_state(state)
+        np.testing.assert_allclose(replica.train(4, lr=0.0), before, atol=1e-6)
+
+    ((weights, state),) = run_threads(1, save)
+    del state.counters["0_elastic.layout"]
+    run_threads(3, resume)
