@@ -72,6 +72,7 @@ def _validate_node_hour_budget(value: object) -> str:
 DurationS = Annotated[float, BeforeValidator(_coerce_to_seconds)]
 """A duration in seconds, written as a number or as "30m"."""
 MAX_THREADS = 4096
+_LACKS_BUILD = "lacks the method build, which builds the implementation"
 
 
 class Train(Table):
@@ -264,6 +265,10 @@ class KindConfig(Table):
         It is the section's `kind` without the "module:" prefix.
         """
         return self.kind.rpartition(":")[2]
+
+    def missing_build_error(self) -> ConfigError:
+        """Return the error for a user's class that neither has nor inherits an implementation."""
+        return ConfigError(f"the class {type(self).__name__} {_LACKS_BUILD}")
 
 
 _CALL_SIGNATURES = {
@@ -493,7 +498,8 @@ def _pydantic_schema_with_ref(table: type[Table]) -> core_schema.CoreSchema:
 def _explain_invalid_config_class(target: Any, base: type[Table]) -> str:
     """Explain why an imported object cannot serve as a user-defined config class.
 
-    It must be a concrete subclass of `base` without its own `kind` field. Returns "" if it is.
+    It must be a subclass of `base` with an implementation, and without its own `kind` field.
+    Returns "" if it is.
     """
     if not inspect.isclass(target) or not issubclass(target, base):
         actual = "another class" if inspect.isclass(target) else f"a {type(target).__name__}"
@@ -504,8 +510,10 @@ def _explain_invalid_config_class(target: Any, base: type[Table]) -> str:
         )
     if not _is_user_config_class(target):
         return "has a field `kind`: remove it; the class is identified by its import path"
-    if missing := sorted(getattr(target, "__abstractmethods__", ())):
-        return f"lacks the method {', '.join(missing)}, which builds the implementation"
+    parents = [parent for parent in target.__mro__ if issubclass(parent, base)]
+    extends_builtin = not all(map(_is_user_config_class, parents))
+    if not hasattr(target, "build") and not extends_builtin:
+        return _LACKS_BUILD
     return ""
 
 

@@ -19,6 +19,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
+from hpctrain.builders.regularize import build_regularizer
 from hpctrain.config.run_config import Run
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.loading.sampler import GlobalBatchSampler
@@ -39,7 +42,7 @@ class Task:
 
     @classmethod
     def of(cls, run: Run) -> Task:
-        (data,) = run_threads(1, lambda comm: run.data.load(comm.node(), run.seed))
+        (data,) = run_threads(1, lambda comm: load_datasets(run.data, comm.node(), run.seed))
         parts = [split.batch(np.arange(len(split)), epoch=0) for split in (data.train, data.test)]
         train, test = [(inputs.flatten(1), targets) for inputs, targets in parts]
         return cls(data, train, test)
@@ -55,7 +58,7 @@ class Replicas:
 
     def __init__(self, run: Run, task: Task, count: int) -> None:
         RngState(run.seed, 0).seed_for_model_init()
-        self.flat = FlatModel(run.model.build(task.data.spec))
+        self.flat = FlatModel(build_module(run.model, task.data.spec))
         rows = self.flat.params_P[None]
         self.params_RP = rows if count == 1 else rows.repeat(count, 1)
 
@@ -130,7 +133,9 @@ def train(
         )
         lr = run.lr.lr_at(step * batch, steps * batch, len(targets), batch)
         if lengths and step in lengths:
-            noise = Sam(form="average", rho=lengths[step]).build(replicas.flat, run.seed)
+            noise = build_regularizer(
+                Sam(form="average", rho=lengths[step]), replicas.flat, run.seed
+            )
         if noise is not None:
             noise.perturb(step, lambda: None)
         at_RP = params_RP.detach().requires_grad_()

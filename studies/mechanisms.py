@@ -35,6 +35,9 @@ from torch.func import functional_call, grad, vmap
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
+from hpctrain.builders.regularize import build_regularizer
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
@@ -65,7 +68,7 @@ Row = dict[str, Any]
 def model(dropout: float) -> nn.Module:
     torch.manual_seed(0)
     spec = Spec("classification", (784,), "float32", 10)
-    return Mlp(widths=[64, 64], dropout=dropout).build(spec)
+    return build_module(Mlp(widths=[64, 64], dropout=dropout), spec)
 
 
 def trained(images: Tensor, labels: Tensor, steps: int) -> FlatModel:
@@ -100,7 +103,7 @@ def gradients(flat: FlatModel, images: Tensor, labels: Tensor, dropout: float, m
 
 def langevin(flat: FlatModel, g_NP: Tensor, variance: float) -> Draw:
     """hpctrain's own noise, a step of it for every sample."""
-    noise = Noise(variance=variance).build(flat, 0)
+    noise = build_regularizer(Noise(variance=variance), flat, 0)
     step = iter(range(10**9))
 
     def draw() -> Tensor:
@@ -248,7 +251,7 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     config = Idx(root=str(args.data), folder="fashion-mnist", limit_train=4096)
-    (data,) = run_threads(1, lambda comm: config.load(comm, 0))
+    (data,) = run_threads(1, lambda comm: load_datasets(config, comm, 0))
     images, labels = data.train.batch(np.arange(4096), 0)
     record = {
         "machine": describe_machine(),

@@ -17,6 +17,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.data import Idx, Libsvm
 from hpctrain.data.spec import Spec
 from hpctrain.models import Cnn, Mlp
@@ -64,7 +66,7 @@ class Network:
     def __init__(self, model: Any, spec: Spec, inputs: Tensor, labels_N: Tensor) -> None:
         self.model, self.spec, self.inputs, self.labels_N = model, spec, inputs, labels_N
         self.n = len(labels_N)
-        self.module = model.build(spec)
+        self.module = build_module(model, spec)
         self.layers = [m for m in self.module.modules() if isinstance(m, nn.Linear | nn.Conv2d)]
         self.seen: list[tuple[Tensor, Tensor]] = []
         for layer in self.layers:
@@ -75,7 +77,9 @@ class Network:
 
     def start(self, seed: int) -> Tensor:
         torch.manual_seed(seed)
-        return nn.utils.parameters_to_vector(self.model.build(self.spec).parameters()).detach()
+        return nn.utils.parameters_to_vector(
+            build_module(self.model, self.spec).parameters()
+        ).detach()
 
     def pass_over(self, params_P: Tensor, index_KB: Tensor) -> tuple[Tensor, Tensor]:
         groups, batch = index_KB.shape
@@ -140,6 +144,6 @@ def fashion_cnn(root: Path) -> Network:
 
 
 def read(source: Any) -> tuple[Tensor, Tensor, Spec]:
-    (data,) = run_threads(1, lambda comm: source.load(comm.node(), 0))
+    (data,) = run_threads(1, lambda comm: load_datasets(source, comm.node(), 0))
     inputs, labels = data.train.batch(np.arange(len(data.train)), epoch=0)
     return inputs, labels, data.spec

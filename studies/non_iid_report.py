@@ -23,8 +23,9 @@ from scipy import stats
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.sync import split_off_comparison_samples
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.control.build_sync_rules import split_off_comparison_samples
 from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.spec import DataSets
 from hpctrain.transport.threads import run_threads
@@ -136,7 +137,7 @@ def shard_of(case: Case, rank: int) -> tuple[int, float]:
 def load(length: str) -> DataSets:
     """The data; the same for all cases of a length."""
     run = load_config_from_dict(Case("averaging", length=length).tree()).run
-    (data,) = run_threads(1, lambda comm: run.data.load(comm, 0))
+    (data,) = run_threads(1, lambda comm: load_datasets(run.data, comm, 0))
     return data
 
 

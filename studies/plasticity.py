@@ -39,6 +39,10 @@ from torch import Tensor, nn
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
+from hpctrain.builders.optimizer import build_optimizer
+from hpctrain.builders.regularize import build_regularizer
 from hpctrain.control.rng_state import RngState
 from hpctrain.data import Idx
 from hpctrain.data.spec import Spec
@@ -113,13 +117,13 @@ class Penalised:
         decay = choice.strength * DECAY[choice.optimiser] if choice.method == "l2" else 0.0
         self.optimiser: Optimizer
         if choice.optimiser == "sgd":
-            self.optimiser = Sgd(momentum=0.9, weight_decay=decay).build(flat)
+            self.optimiser = build_optimizer(Sgd(momentum=0.9, weight_decay=decay), flat)
         else:
-            self.optimiser = AdamW(weight_decay=decay).build(flat)
+            self.optimiser = build_optimizer(AdamW(weight_decay=decay), flat)
         tables: dict[str, type[Spectral] | type[Wasserstein]]
         tables = {"spectral": Spectral, "wasserstein": Wasserstein}
         table = tables.get(choice.method)
-        running = [table(strength=choice.strength).build(flat, 0)] if table else []
+        running = [build_regularizer(table(strength=choice.strength), flat, 0)] if table else []
         self.regularizers = RegularizerChain(
             [(choice.method, regularizer) for regularizer in running]
         )
@@ -151,7 +155,9 @@ def probe(flat: FlatModel, inputs: Tensor, targets: Tensor) -> Run:
 def learn(choice: Choice, seed: int, images: Tensor, labels: Tensor) -> Run:
     """All tasks of one training on (N, features) images: a list per measure."""
     RngState(seed, 0).seed_for_model_init()
-    flat = FlatModel(Mlp(widths=WIDTHS).build(Spec("classification", (784,), "float32", 10)))
+    flat = FlatModel(
+        build_module(Mlp(widths=WIDTHS), Spec("classification", (784,), "float32", 10))
+    )
     penalised = Penalised(choice, flat)
     random = torch.Generator().manual_seed(seed)
     result: dict[str, list[float]] = {}
@@ -302,7 +308,7 @@ def main() -> None:
     torch.set_num_threads(1)
     kind = KINDS[args.permute]
     config = Idx(root=str(args.data), folder="mnist", limit_train=kind.images)
-    (data,) = run_threads(1, lambda comm: config.load(comm, 0))
+    (data,) = run_threads(1, lambda comm: load_datasets(config, comm, 0))
     images, labels = data.train.batch(np.arange(kind.images), 0)
     trainings = Trainings(args.log, images.flatten(1), labels)
     record = {

@@ -42,6 +42,8 @@ from torch import nn
 
 from benchmarks.figures import BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.data import Idx
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.spec import Spec
@@ -110,13 +112,13 @@ class FashionMlp:
     def __init__(self, folder: Path, copies: int, seed: int) -> None:
         self.distinct, self.seed = N // copies, seed
         config = Idx(root=str(folder), folder="fashion-mnist", limit_train=N)
-        (data,) = run_threads(1, lambda comm: config.load(comm, 0))
+        (data,) = run_threads(1, lambda comm: load_datasets(config, comm, 0))
         images, labels = data.train.batch(np.arange(N), 0)
         self.x_ND, self.y_N = images[: self.distinct].flatten(1), labels[: self.distinct]
 
     def start(self) -> FlatModel:
         torch.manual_seed(self.seed)
-        return FlatModel(Mlp(widths=[64]).build(self.spec))
+        return FlatModel(build_module(Mlp(widths=[64]), self.spec))
 
     def step(self, w: FlatModel, rows: np.ndarray, lr: float) -> None:
         chosen = torch.from_numpy(rows % self.distinct)

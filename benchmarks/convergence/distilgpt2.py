@@ -33,6 +33,7 @@ from benchmarks.convergence.peers import launch
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.convergence.whole_runs import ROOT, Result, read_results, store_result
 from benchmarks.faults.harness.results_file import markdown_table
+from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.spec import DataSets
@@ -57,7 +58,7 @@ Runs = dict[str, dict[int, Result]]
 def load_data() -> DataSets:
     """Return the example's windows of tokens."""
     run = load_config(distilgpt2_job.EXAMPLE).run
-    return run_threads(1, lambda comm: run.data.load(comm, run.seed))[0]
+    return run_threads(1, lambda comm: load_datasets(run.data, comm, run.seed))[0]
 
 
 def draw_held_out(data: DataSets) -> list[torch.Tensor]:

@@ -11,6 +11,7 @@ import time
 import torch
 from torch import Tensor, nn
 
+from hpctrain.builders.models import build_module
 from hpctrain.data.spec import Spec
 from hpctrain.models import Gpt
 
@@ -23,7 +24,7 @@ def model(spec: Spec, delay_s: float = 0.0, corrupted: float = 0.0) -> nn.Module
         delay_s: Seconds that the last rank waits in every forward pass.
         corrupted: Fraction of the last rank's input characters that are replaced by random ones.
     """
-    gpt = Gpt(n_layer=2, d_model=64).build(spec)
+    gpt = build_module(Gpt(n_layer=2, d_model=64), spec)
     generator = torch.Generator().manual_seed(0)
 
     def impair(module: nn.Module, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:

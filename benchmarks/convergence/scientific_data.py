@@ -34,6 +34,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.machine import describe_machine
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config
 from hpctrain.data.spec import Spec
 from hpctrain.data.stateless_rng import RngPurpose, make_seeded_generator
@@ -92,7 +93,7 @@ def train_plain(task: str, data: Path, seed: int, *, same_order: bool = False) -
         "regression", tuple(inputs.shape[1:]), "float32", math.prod(shape), target_shape=shape
     )
     torch.manual_seed(seed)
-    model = run.model.build(spec)
+    model = build_module(run.model, spec)
     groups = [
         {"params": [p for p in model.parameters() if p.ndim > 1]},
         {"params": [p for p in model.parameters() if p.ndim <= 1], "weight_decay": 0.0},

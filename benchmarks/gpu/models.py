@@ -9,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
+from hpctrain.builders.models import build_module
 from hpctrain.data.spec import Spec
 from hpctrain.models.config import Gpt
 
@@ -19,7 +20,7 @@ VOCABULARY = 50_304
 def build_gpt(layers: int, width: int, context: int, vocabulary: int) -> nn.Module:
     """Build hpctrain's GPT, which maps (B, context) tokens to (B, context, vocabulary) logits."""
     config = Gpt(n_layer=layers, n_head=width // 64 or 1, d_model=width)
-    return config.build(Spec("language", (context,), "int64", vocabulary))
+    return build_module(config, Spec("language", (context,), "int64", vocabulary))
 
 
 def tokens(count: int, context: int, vocabulary: int) -> tuple[TensorDataset, TensorDataset]:

@@ -25,6 +25,8 @@ from torch import Tensor
 
 from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.compress.int4.device_codec import DeviceCodec, Int4DeviceCodec
 from hpctrain.compress.topk.select_gpu import select_topk_row
 from hpctrain.config.loader import load_config_from_dict
@@ -200,10 +202,10 @@ def _time_hpctrain_ms(tree: Tree, out: Path) -> float:
 def _time_plain_torch_ms(bench: GpuBenchmark, tree: Tree, block: int) -> float:
     """Return the milliseconds per step of the same model and settings in a minimal torch loop."""
     run = load_config_from_dict(tree).run
-    sets = run.data.load(mpi.start().node(), 0)
+    sets = load_datasets(run.data, mpi.start().node(), 0)
     indices = np.arange(run.batch.batch_global)
     inputs, targets = (part.to(bench.device) for part in sets.train.batch(indices, epoch=0))
-    module = run.model.build(sets.spec).to(bench.device)
+    module = build_module(run.model, sets.spec).to(bench.device)
     if inputs.ndim == 4:
         module = module.to(memory_format=torch.channels_last)
         inputs = inputs.contiguous(memory_format=torch.channels_last)

@@ -24,6 +24,7 @@ import torch
 from torch import nn
 from torch.overrides import TorchFunctionMode
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
@@ -94,7 +95,7 @@ def measure_step(nodes: int, bucket_mib: float | None) -> tuple[float, float]:
     flat = FlatModel(nn.ParameterList(torch.zeros(k * WIDTH, WIDTH) for k in (3, 1, 4, 4)))
     config = Topk(gives="gradient", bucket_mib=bucket_mib or find_bucket_mib(comm.size))
     with patch.object(ExchangeContext, "on_host", False):
-        exchange = config.build(ExchangeContext(flat, comm, make_idle_nccl))
+        exchange = build_exchange(config, ExchangeContext(flat, comm, make_idle_nccl))
     seconds = []
     for _ in range(WARMUP_STEPS + TIMED_STEPS):
         flat.grads_P.normal_()

@@ -23,6 +23,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from benchmarks.speed.harness import python_module
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.loading.sampler import GlobalBatchSampler
@@ -42,7 +44,7 @@ class GptTask:
 
     def __init__(self, config: Path, overrides: Sequence[str] = ()) -> None:
         self.run = run = load_config(config, list(overrides)).run
-        self.data = run_threads(1, lambda comm: run.data.load(comm, run.seed))[0]
+        self.data = run_threads(1, lambda comm: load_datasets(run.data, comm, run.seed))[0]
         assert run.train.samples is not None
         self.samples, self.batch = run.train.samples, run.batch.batch_global
         order = GlobalBatchSampler(len(self.data.train), run.seed, 0, 1)
@@ -59,7 +61,7 @@ class GptTask:
     def build_model(self) -> nn.Module:
         """Return the model with the initial weights of the configured run, equal on all ranks."""
         RngState(self.run.seed, 0).seed_for_model_init()
-        return self.run.model.build(self.data.spec)
+        return build_module(self.run.model, self.data.spec)
 
     def lr_factor(self, step: int) -> float:
         """Return the schedule's factor on the learning rate after so many steps."""

@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.machine import describe_machine
+from hpctrain.builders.exchange import build_exchange
+from hpctrain.builders.optimizer import build_optimizer
 
 T_95 = {9: 2.262, 14: 2.145, 19: 2.093, 23: 2.069, 29: 2.045, 39: 2.023}
 """The two-sided 95 % quantile of Student's t, by degrees of freedom."""
@@ -53,7 +55,7 @@ def describe_setup() -> dict[str, Any]:
     return describe_checkout() | {"machine": describe_machine()}
 
 
-def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -> tuple[Any, ...]:
+def set_up_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -> tuple[Any, ...]:
     """Return a module's flat model, the exchange of an [exchange] section, and its optimizer.
 
     Collective. torch is imported only here, so that a benchmark's driver process stays small.
@@ -72,9 +74,13 @@ def build_exchange(section: dict[str, Any], module: Any, comm: Any, rule: Any) -
     reducers = partial(
         make_dense_reducer, comm=comm, device=torch.device("cpu"), stall_check_s=60.0
     )
-    exchange = config.build(ExchangeContext(flat, comm, reducers, rule))
+    exchange = build_exchange(config, ExchangeContext(flat, comm, reducers, rule))
     applied = exchange.gives == "update"
-    return flat, exchange, NoOpOptimizer() if applied else rule.build(flat, exchange.shard)
+    return (
+        flat,
+        exchange,
+        NoOpOptimizer() if applied else build_optimizer(rule, flat, exchange.shard),
+    )
 
 
 def python_module(name: str, *args: object) -> list[str]:

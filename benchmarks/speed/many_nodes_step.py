@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer import Sgd
@@ -105,7 +106,7 @@ def main() -> None:
     model = nn.ParameterList(torch.zeros(shape) for shape in list_resnet50_shapes())
     flat = FlatModel(model, config.comes_last)
     scopes = RankGroupResolver(comm, f"nodes:{NODES_PER_GROUP}")
-    exchange = config.build(ExchangeContext(flat, comm, print, optimizer, scopes=scopes))
+    exchange = build_exchange(config, ExchangeContext(flat, comm, print, optimizer, scopes=scopes))
 
     seconds = []
     for _ in range(WARMUP_STEPS + TIMED_STEPS):

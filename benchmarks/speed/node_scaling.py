@@ -27,7 +27,8 @@ from torch import Tensor, nn
 
 from benchmarks.figures import ROOT
 from benchmarks.machine import describe_machine
-from benchmarks.speed.harness import build_exchange, make_parser, write_results
+from benchmarks.speed.harness import make_parser, set_up_exchange, write_results
+from hpctrain.builders.sync import build_rule
 from hpctrain.config.loader import load_config
 from hpctrain.exchange.topk.node_defaults import choose_density
 from hpctrain.optimizer import Sgd
@@ -130,7 +131,7 @@ def build_method(method: str, n: int, comm: Communicator) -> tuple[Tensor, Calla
     layer = min(n, 1 << 20)  # one default bucket of the dense exchange
     module = nn.ParameterList(torch.zeros(layer // 1024, 1024) for _ in range(n // layer))
     if method in EXCHANGES:
-        flat, exchange, _ = build_exchange(EXCHANGES[method], module, comm, Sgd(momentum=0.9))
+        flat, exchange, _ = set_up_exchange(EXCHANGES[method], module, comm, Sgd(momentum=0.9))
         if method == "top-k for Adam":
             exchange.enable_adam_rule(range(len(module)))
 
@@ -142,7 +143,7 @@ def build_method(method: str, n: int, comm: Communicator) -> tuple[Tensor, Calla
         return flat.grads_P, run_exchange
     packer = FlatParameterPacker(FlatModel(module), {}, comm.split_by(range(comm.size)))
     members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, n)
-    rule = RULES[method].build(RuleContext(members, packer, lambda: 1.0))
+    rule = build_rule(RULES[method], RuleContext(members, packer, lambda: 1.0))
     at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 0.0, 1)
 
     def run_round() -> None:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, train_command, write_results
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.spec import Spec
@@ -128,7 +129,9 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--per-node", type=int, default=1)
     args = parser.parse_args()
-    parameters = MODEL.build(Spec("classification", (1, 28, 28), "float32", 10)).parameters()
+    parameters = build_module(
+        MODEL, Spec("classification", (1, 28, 28), "float32", 10)
+    ).parameters()
     vector_bytes = 4 * sum(parameter.numel() for parameter in parameters)
     results: dict[str, Any] = {}
     with tempfile.TemporaryDirectory(dir="/tmp") as name:

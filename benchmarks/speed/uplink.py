@@ -23,6 +23,7 @@ from torch import nn
 
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.speed.harness import python_module
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.exchange import Dense, Topk
 from hpctrain.exchange.build_context import ExchangeContext
@@ -46,7 +47,7 @@ def make_exchange(comm: Communicator, method: str, groups: str, width: int) -> C
         group = scopes("group")[comm.rank]
         context = ExchangeContext(flat, comm, lambda: None, group=group, scopes=scopes)
         config = Topk(gives="gradient") if method == "topk" else Dense(wire_dtype="int4")
-        exchange = config.build(context)
+        exchange = build_exchange(config, context)
 
         def sum_gradients() -> None:
             exchange.arm()

@@ -13,7 +13,8 @@ The other policies are in `research/batch/`.
 
 Shared by the policies:
 
-    config.py               the `[batch]` configuration sections; `build()` creates the policy
+    config.py               the `[batch]` configuration sections; `builders/batch.py` creates
+                            the policy
     policy.py               the `BatchPolicy` interface; start here to add a policy
     periodic_policy.py      base class of policies that decide every few steps
     scaling_efficiency.py   formulas for statistical efficiency and goodput

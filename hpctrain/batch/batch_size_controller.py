@@ -12,13 +12,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import astuple, dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 from zlib import crc32
 
 import numpy as np
 import torch
 
-from hpctrain.batch import BatchConfig, Decision, PolicyInputs, StepTimes
+from hpctrain.batch import BatchConfig, BatchPolicy, Decision, PolicyInputs, StepTimes
 from hpctrain.batch.config import DEFAULT_DELTA
 from hpctrain.batch.diversity_policy import permitted_batch_size
 from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
@@ -28,7 +28,7 @@ from hpctrain.clock import TrainingClock
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from hpctrain.params.flat import FlatModel
-from hpctrain.state import Placed, State
+from hpctrain.state import Placed, State, Stateful
 from hpctrain.transport.control_allreduce import SummedStepStats
 
 
@@ -45,6 +45,21 @@ class NextBatchSizeDecision:
     """A warning about this batch size for the user; usually empty."""
 
 
+class EpochDiversityEstimator(Stateful, Protocol):
+    """Estimates the gradient diversity from the steps of an epoch. All methods are local."""
+
+    samples: int
+
+    def add(self, sum_sq: float, samples: int, mean_grad_P: torch.Tensor) -> None:
+        """Add a step's sum of squared per-sample gradient norms, and its mean gradient."""
+
+    def b_s(self) -> float:
+        """Return the number of samples times their gradient diversity."""
+
+    def reset(self) -> None:
+        """Start a new epoch."""
+
+
 class BatchController:
     """Determines the global batch size of each training step.
 
@@ -54,39 +69,36 @@ class BatchController:
     Args:
         config: The [batch] section.
         lr: The [lr] section.
+        policy: The policy that `config` describes.
         ranks: Number of ranks.
         replicas: Number of model replicas.
         measurement: The source of gradient noise estimates.
         flat: The model; only needed by a policy that uses the gradient diversity of an epoch.
+        epoch_diversity: The estimator of that diversity, if the policy needs it.
         exact_diversity: Returns B_S over the full training set at the current parameters, for a
             policy that needs it at the end of an epoch. Collective.
         lr_decay: Returns the schedule's factor on the learning rate, if `lr` has no schedule
             because a script has its own.
 
     Raises:
-        ConfigError: the batch size bounds are too small for this many ranks, or the policy needs
-            per-sample gradients, which a model with batch normalization does not have.
+        ConfigError: the batch size bounds are too small for this many ranks.
     """
 
     def __init__(
         self,
         config: BatchConfig,
         lr: LrConfig,
+        policy: BatchPolicy,
         *,
         ranks: int,
         replicas: int,
         measurement: NoiseHistory,
         flat: FlatModel | None = None,
+        epoch_diversity: EpochDiversityEstimator | None = None,
         exact_diversity: Callable[[], float] | None = None,
         lr_decay: Callable[[], float] | None = None,
     ) -> None:
         config.require_ranks(ranks)
-        # The exact diversity ("oracle") needs per-sample gradients.
-        if "oracle" in config.needs:
-            from hpctrain.research.noise.per_sample_gradients import check_no_batch_norm
-
-            assert flat is not None
-            check_no_batch_norm(flat.module)
         self._config = config
         self._lr = lr
         self._lr_decay = lr_decay
@@ -96,7 +108,7 @@ class BatchController:
         self._measurement = measurement
         self._exact_diversity = exact_diversity
 
-        self._policy = config.build()
+        self._policy = policy
         self._config_hash = crc32(f"{config!r} {lr!r} {replicas}".encode())
         """Hash by which a resume detects changed settings. It must be stable across releases."""
         self._decision: Decision | None = None
@@ -111,12 +123,7 @@ class BatchController:
         self._fixed_times: StepTimes | None = None
 
         # For policies that decide from a whole epoch, such as DiveBatch.
-        self._epoch_diversity = None
-        if "epoch" in config.needs:
-            from hpctrain.research.noise.epoch_diversity import EpochDiversity
-
-            assert flat is not None
-            self._epoch_diversity = EpochDiversity(flat.n_params, flat.grads_P.device)
+        self._epoch_diversity = epoch_diversity
         self._epochs = 0
         """Number of completed epochs."""
         self._epoch_b_s: float | None = None

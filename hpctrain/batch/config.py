@@ -1,24 +1,20 @@
 """Configuration classes of the `[batch]` section: one class per `kind`, one field per key.
 
-This module does not import torch. Each class imports its policy in `build`, and the policy's module
+This module does not import torch. `builders/batch.py` creates the policy, and each policy's module
 describes the algorithm.
 """
 
 from __future__ import annotations
 
 import math
-from abc import abstractmethod
 from itertools import pairwise
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config_base import IMPORT_PATH_RE, KindConfig, TaggedConfigUnion, Train
 from hpctrain.errors import ConfigError
-
-if TYPE_CHECKING:
-    from hpctrain.batch.policy import BatchPolicy
 
 MeasurementKind = Literal["noise", "times", "epoch", "oracle"]
 """A measurement that a batch size policy can require in `PolicyInputs`: `noise` (and `latest`),
@@ -31,7 +27,10 @@ _EPOCH_DIVERSITY = frozenset({"epoch", "oracle"})
 
 
 class BatchTable(KindConfig):
-    """Base class of the `[batch]` configuration sections, with the keys of all policies."""
+    """Base class of the `[batch]` configuration sections, with the keys of all policies.
+
+    A user's subclass defines the method `build(self)`, which creates a `BatchPolicy`.
+    """
 
     batch_global: int = Field(default=128, ge=1)
     """Initial global batch size: samples per step over all ranks. The last step of an epoch uses
@@ -197,10 +196,6 @@ class BatchTable(KindConfig):
             ConfigError: some rank would get too few samples.
         """
 
-    @abstractmethod
-    def build(self) -> BatchPolicy:
-        """Create the batch size policy that this section configures."""
-
 
 class AdaptiveTable(BatchTable):
     """Base class of `[batch]` sections whose policy adapts the batch size within bounds."""
@@ -259,12 +254,6 @@ class Fixed(BatchTable):
     kind: Literal["fixed"] = "fixed"
     """Use `batch_global` samples at every step."""
 
-    def build(self) -> BatchPolicy:
-        """Create the policy that keeps the batch size constant."""
-        from hpctrain.batch.fixed_batch_size import FixedBatchPolicy
-
-        return FixedBatchPolicy(self.batch_global)
-
 
 class Diversity(AdaptiveTable):
     """Configuration of a batch size within the diversity's bound: [batch] kind = "diversity"."""
@@ -288,12 +277,6 @@ class Diversity(AdaptiveTable):
         """True unless `measure = "on"` asks for every measurement."""
         return self.measure == "auto"
 
-    def build(self) -> BatchPolicy:
-        """Create the policy that grows the batch as far as the diversity permits."""
-        from hpctrain.batch.diversity_policy import DiversityPolicy
-
-        return DiversityPolicy(self)
-
 
 class AdaBatch(AdaptiveTable):
     """Configuration of AdaBatch, which grows the batch on a schedule: [batch] kind = "adabatch"."""
@@ -307,12 +290,6 @@ class AdaBatch(AdaptiveTable):
     lr_factor: float = Field(default=0.75, gt=0.0, le=1.0)
     """Factor applied to the learning rate at each increase, in addition to the [lr] scaling rule.
     """
-
-    def build(self) -> BatchPolicy:
-        """Create the AdaBatch batch size policy."""
-        from hpctrain.research.batch.adabatch import AdaBatchPolicy
-
-        return AdaBatchPolicy(self)
 
 
 class Seesaw(AdaptiveTable):
@@ -360,12 +337,6 @@ class Seesaw(AdaptiveTable):
                 f'it never does with this lr.schedule = "{lr.schedule}": {remedy}, or choose '
                 "another batch.kind"
             )
-
-    def build(self) -> BatchPolicy:
-        """Create the Seesaw batch size policy."""
-        from hpctrain.research.batch.seesaw import SeesawPolicy
-
-        return SeesawPolicy(self)
 
 
 class DiveBatch(AdaptiveTable):
@@ -415,12 +386,6 @@ class DiveBatch(AdaptiveTable):
                 'the batch; set lr.kind = "none" or drop rescale_lr'
             )
 
-    def build(self) -> BatchPolicy:
-        """Create the DiveBatch batch size policy."""
-        from hpctrain.research.batch.divebatch import DiveBatchPolicy
-
-        return DiveBatchPolicy(self)
-
 
 class NormTest(AdaptiveTable):
     """Configuration of batch size adaptation by the norm test: [batch] kind = "normtest"."""
@@ -441,12 +406,6 @@ class NormTest(AdaptiveTable):
         """The measurement from which this policy sets the batch size: gradient noise."""
         return frozenset({"noise"})
 
-    def build(self) -> BatchPolicy:
-        """Create the policy that grows the batch until the gradient noise is small enough."""
-        from hpctrain.research.batch.norm_test_policy import NormTestBatchSizePolicy
-
-        return NormTestBatchSizePolicy(self)
-
 
 class Cosine(AdaptiveTable):
     """Configuration of batch size adaptation by gradient similarity: [batch] kind = "cosine"."""
@@ -464,12 +423,6 @@ class Cosine(AdaptiveTable):
     def needs(self) -> frozenset[MeasurementKind]:
         """The measurement from which this policy sets the batch size: gradient noise."""
         return frozenset({"noise"})
-
-    def build(self) -> BatchPolicy:
-        """Create the policy that adapts the batch size to gradient cosine similarity."""
-        from hpctrain.research.batch.gradient_cosine_policy import GradientCosineBatchPolicy
-
-        return GradientCosineBatchPolicy(self)
 
 
 class Goodput(AdaptiveTable):
@@ -497,12 +450,6 @@ class Goodput(AdaptiveTable):
     def needs(self) -> frozenset[MeasurementKind]:
         """The measurements that set the batch size: gradient noise and step times."""
         return frozenset({"noise", "times"})
-
-    def build(self) -> BatchPolicy:
-        """Create the policy that picks the batch size with the most progress per second."""
-        from hpctrain.research.batch.goodput import GoodputBatchSizePolicy
-
-        return GoodputBatchSizePolicy(self)
 
 
 class Replay(BatchTable):
@@ -586,16 +533,6 @@ class Replay(BatchTable):
         keys = {"batch_global": batch_global, "micro_batch": self.micro_batch}
         return Fixed().model_copy(update={**keys, "measure": self.measure, "metric": self.metric})
 
-    def build(self) -> BatchPolicy:
-        """Read an earlier run's batch sizes from a file, and create a policy repeating them.
-
-        Raises:
-            ConfigError: the plan cannot be read, or starts with another batch size.
-        """
-        from hpctrain.research.batch.replay_policy import build_batch_size_replay
-
-        return build_batch_size_replay(self)
-
 
 class CustomBatch(AdaptiveTable):
     """Configuration of a user-defined batch size policy: [batch] kind = "package.module:function".
@@ -620,18 +557,6 @@ class CustomBatch(AdaptiveTable):
     def needs(self) -> frozenset[MeasurementKind]:
         """The measurements that the user's batch size policy asks for in `goes_by`."""
         return frozenset(self.goes_by)
-
-    def build(self) -> BatchPolicy:
-        """Create the user-defined batch size policy, limited to the batch size bounds.
-
-        It calls the factory function that `kind` names.
-
-        Raises:
-            ConfigError: the function cannot be loaded or called, or does not return a policy.
-        """
-        from hpctrain.research.batch.custom_policy import build_custom_batch_policy
-
-        return build_custom_batch_policy(self)
 
 
 BatchConfig = Annotated[

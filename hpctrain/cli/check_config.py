@@ -36,12 +36,13 @@ def check(
     """
     from hpctrain.config.loader import load_config
     from hpctrain.data.config import ArrayFiles
+    from hpctrain.data.missing_files import describe_missing_files
     from hpctrain.launch.job_validation import describe_missing_pillow
 
     if nodes and (not ranks or ranks % nodes):
         raise UsageError(f"--nodes {nodes}: also give --ranks, as a multiple of {nodes}")
     loaded = load_config(config, set_ or [])
-    missing = loaded.run.data.describe_missing_files()
+    missing = describe_missing_files(loaded.run.data)
     if missing and ranks:
         raise DataError(missing)
     unread = ""

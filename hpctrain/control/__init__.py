@@ -6,5 +6,5 @@
 - `anomaly_monitor.py` warns of slow nodes and loss spikes.
 - `activity_timer.py` measures where the node-hours go.
 - `stopwatch.py` times work on a CPU or a GPU, without waiting for the GPU.
-- `device_setup.py` prepares a rank's device, and `build_sync_rules.py` its synchronization.
+- `device_setup.py` prepares a rank's device.
 """

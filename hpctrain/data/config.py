@@ -1,27 +1,20 @@
 """The [data] configuration section: one class per `data.kind`, with one field per TOML key.
 
-This module does not import torch. Each `load` imports its reader from `sources/`, where the file
-format is documented.
+This module does not import torch. `builders/data.py` chooses the reader in `sources/`, where the
+file format is documented.
 """
 
 from __future__ import annotations
 
 import json
-import os
-from abc import abstractmethod
-from collections.abc import Callable, Mapping
-from pathlib import Path
+from collections.abc import Mapping
 from textwrap import shorten
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, PrivateAttr, model_validator
 
 from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
 from hpctrain.data.spec import Task
-
-if TYPE_CHECKING:
-    from hpctrain.data.spec import DataSets
-    from hpctrain.transport.communicator import Communicator
 
 Partition = Literal["iid", "shard", "dirichlet"]
 """Strategy for dividing the training samples among ranks; see `non_iid_partition.py`."""
@@ -85,19 +78,6 @@ class Source(Table):
             )
         return self
 
-    @abstractmethod
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the training and validation sets. Collective over the node.
-
-        Args:
-            node: The ranks of one node, which share one copy of the data.
-            seed: The run's seed.
-
-        Raises:
-            DataError: A file is missing, truncated, corrupt or in the wrong format.
-            ConfigError: A key does not match the data.
-        """
-
     def with_default_workers(self, processes: int) -> Source:
         """Return this dataset config with a default number of data-loading processes. Local.
 
@@ -113,13 +93,6 @@ class Source(Table):
         """
         return self
 
-    def with_inspected_files(self, comm: Communicator) -> Source:
-        """Return this dataset config with the result of rank 0's file inspection. Collective.
-
-        The other ranks then need not list or open them all. This base version changes nothing.
-        """
-        return self
-
     def format_dataset_summary(self) -> str:
         """Return a one-line description of the dataset, such as its kind and file names. Local.
 
@@ -132,33 +105,6 @@ class Source(Table):
             if name in explicit and isinstance(value, str | dict | list)
         ]
         return shorten(", ".join(texts), 200, placeholder=" ...")
-
-    def find_data_files(self) -> dict[str, Path]:
-        """Return the path of each data file or folder, by the config key that names it. Local.
-
-        Raises:
-            DataError: One of them is missing.
-        """
-        from hpctrain.data.required_files import find_required_files
-
-        return find_required_files(self)
-
-    def describe_missing_files(self, environment: Mapping[str, str] = os.environ) -> str | None:
-        """Return a message on which dataset files are missing and how to get them. Local.
-
-        The result is None if none is missing.
-
-        It imports no torch and reads no data. Files that a custom function opens are not checked.
-
-        Args:
-            environment: The environment of the run, for $HPCTRAIN_DATA.
-        """
-        if isinstance(self, Digits | Synthetic | CustomData):
-            # These sources name no files, so avoid the import below, which loads NumPy.
-            return None
-        from hpctrain.data.required_files import describe_missing_data
-
-        return describe_missing_data(self, environment)
 
     def _has_class_labels(self) -> bool:
         """Return True if this dataset can have class labels, as a Dirichlet partition needs."""
@@ -201,26 +147,16 @@ class OnDisk(Source):
     """
     _inspection: dict[str, Any] | None = PrivateAttr(default=None)
 
-    def _with_inspection(
-        self, comm: Communicator, inspect: Callable[[Any], dict[str, Any]]
-    ) -> OnDisk:
-        """Return a copy that holds the result of `inspect(self)` on rank 0. Collective."""
-        from hpctrain.data.shared_memory import run_on_local_rank_zero
+    @property
+    def inspection(self) -> dict[str, Any]:
+        """What rank 0 has found in the files; it is empty until they are inspected."""
+        return self._inspection or {}
 
-        if self._inspection is not None:
-            return self
+    def with_inspection(self, inspection: dict[str, Any]) -> OnDisk:
+        """Return a copy that holds the result of the files' inspection. Local."""
         source = self.model_copy()
-        source._inspection = run_on_local_rank_zero(comm, lambda: inspect(self))
+        source._inspection = inspection
         return source
-
-    def get_inspection(self, node: Communicator) -> dict[str, Any]:
-        """Return the result of the file inspection, running the inspection first if necessary.
-
-        Collective over the node.
-        """
-        source = self.with_inspected_files(node)
-        assert isinstance(source, OnDisk)
-        return source._inspection or {}
 
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         """Return a copy of this dataset config that points to other data files. Local.
@@ -294,20 +230,6 @@ class ItemSource(Source):
         source._is_for_built_in_model = True
         return source
 
-    @abstractmethod
-    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """Return a picklable function that creates the datasets, and its arguments.
-
-        The function returns (training set, validation set or None). Each data-loading process calls
-        it too, to open its own copy.
-        """
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Open the PyTorch datasets on this rank and start its data-loading processes. Local."""
-        from hpctrain.data.sources.custom_dataset import load_custom_dataset
-
-        return load_custom_dataset(self, node, seed)
-
 
 class Digits(Source):
     """[data] kind = "digits": bundled 8x8 handwritten digits, scaled to 0 to 1; no download."""
@@ -316,12 +238,6 @@ class Digits(Source):
     """The dataset type."""
     test_fraction: float = Field(default=0.2, gt=0, lt=1)
     """Fraction of each class held out for validation; the split is the same for every seed."""
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the bundled digits dataset into shared memory. Collective over the node."""
-        from hpctrain.data.sources.digits import load_digits_dataset
-
-        return load_digits_dataset(self, node, seed)
 
 
 class Idx(Images):
@@ -345,12 +261,6 @@ class Idx(Images):
     classes: int = Field(default=10, ge=2, le=256)
     """Number of classes; labels are 0 to classes - 1."""
 
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the IDX image and label files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.mnist_idx import load_idx_dataset
-
-        return load_idx_dataset(self, node, seed)
-
 
 class CifarBinary(Images):
     """[data] kind = "cifar-binary": CIFAR-10 as five training files and one validation file."""
@@ -364,12 +274,6 @@ class CifarBinary(Images):
     """Number of training files: data_batch_1.bin and so on."""
     records_per_file: int = Field(default=10_000, ge=1)
     """Expected number of records per file; a file with another number is rejected as truncated."""
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the CIFAR-10 binary files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.cifar import load_cifar10
-
-        return load_cifar10(self, node, seed)
 
 
 class ImageFolder(OnDisk, Images):
@@ -411,15 +315,6 @@ class ImageFolder(OnDisk, Images):
 
     def with_default_workers(self, processes: int) -> Source:
         return self if self.workers is not None else self.model_copy(update={"workers": processes})
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Open the image dataset and start the processes that decode its files.
-
-        Collective over the node.
-        """
-        from hpctrain.data.sources.image_folder import load_image_folder
-
-        return load_image_folder(self, node, seed)
 
 
 class ArrayFiles(OnDisk, ItemSource):
@@ -542,27 +437,6 @@ class ArrayFiles(OnDisk, ItemSource):
                 arrays[key] = names
         return arrays
 
-    def with_inspected_files(self, comm: Communicator) -> Source:
-        from hpctrain.data.arrays.source import inspect_arrays
-
-        return self._with_inspection(comm, inspect_arrays)
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Open the arrays and start the data-loading processes. Collective over the node."""
-        from hpctrain.data.arrays.source import load_arrays
-
-        source = self.with_inspected_files(node)
-        assert isinstance(source, ArrayFiles)
-        return load_arrays(source, source.get_inspection(node), seed)
-
-    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """Return the function that opens the array files as datasets, and its arguments."""
-        from hpctrain.data.arrays.source import describe_arrays, open_array_datasets
-
-        reading = self._inspection["reading"] if self._inspection else describe_arrays(self)
-        names = (self.inputs, self.targets, self.test_inputs, self.test_targets)
-        return open_array_datasets, (self.root, *names, reading)
-
     def with_data_file_paths(self, paths: Mapping[str, str]) -> Source:
         def relocate(key: str, name: str) -> str:
             file, colon, variable = name.partition(":")
@@ -648,12 +522,6 @@ class NamedColumns(Source):
     def _has_class_labels(self) -> bool:
         return self.task != "regression"
 
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the CSV or Parquet table into shared memory. Collective over the node."""
-        from hpctrain.data.sources.tabular import load_tabular_dataset
-
-        return load_tabular_dataset(self, node, seed)
-
 
 class Text(OnDisk):
     """[data] kind = "text": next-token prediction on windows of `context` tokens of a text."""
@@ -736,19 +604,6 @@ class Text(OnDisk):
     def _has_class_labels(self) -> bool:
         return False
 
-    def with_inspected_files(self, comm: Communicator) -> Source:
-        if not self.has_token_ids:
-            return self
-        from hpctrain.data.sources.token_shards import inspect_token_shards
-
-        return self._with_inspection(comm, inspect_token_shards)
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the text as token sequences for language modeling. Collective over the node."""
-        from hpctrain.data.sources.text import load_text_dataset
-
-        return load_text_dataset(self, node, seed)
-
 
 class Libsvm(Source):
     """[data] kind = "libsvm": sparse feature vectors with class labels or regression targets."""
@@ -780,12 +635,6 @@ class Libsvm(Source):
 
     def _has_class_labels(self) -> bool:
         return self.task != "regression"
-
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Load the LIBSVM files into shared memory. Collective over the node."""
-        from hpctrain.data.sources.libsvm import load_libsvm
-
-        return load_libsvm(self, node, seed)
 
 
 class Synthetic(Source):
@@ -828,12 +677,6 @@ class Synthetic(Source):
     def _has_class_labels(self) -> bool:
         return self.task != "linear"
 
-    def load(self, node: Communicator, seed: int) -> DataSets:
-        """Generate the synthetic dataset in shared memory. Collective over the node."""
-        from hpctrain.data.sources.synthetic import generate_synthetic_dataset
-
-        return generate_synthetic_dataset(self, node, seed)
-
 
 class CustomData(ItemSource):
     """[data] kind = "package.module:function": a dataset created by a user-defined function.
@@ -868,17 +711,6 @@ class CustomData(ItemSource):
                 "targets, or collate"
             )
         return self
-
-    def get_dataset_factory(self) -> tuple[Callable[..., tuple[Any, Any]], tuple[Any, ...]]:
-        """Return a picklable function that creates the user's datasets, and its arguments.
-
-        It calls the "package.module:function" that `data.kind` names.
-        """
-        from hpctrain.data.sources.custom_dataset import call_dataset_function
-
-        in_pairs = self.is_for_built_in_model and self.collate is None and self.task != "own"
-        arguments = (self.kind, self.args, self.inputs, self.targets, in_pairs)
-        return call_dataset_function, arguments
 
 
 _FileSource = Idx | CifarBinary | ImageFolder | ArrayFiles | NamedColumns | Text | Libsvm

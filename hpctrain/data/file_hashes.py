@@ -16,6 +16,7 @@ from hpctrain.data import config
 from hpctrain.data.arrays.formats import ZARR_METADATA
 from hpctrain.data.file_io import DecompressingReader, detect_compression, read_spread_blocks
 from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.sources.image_folder import ImageFileDataset
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.data.value_summary import hash_bytes
@@ -91,7 +92,7 @@ def has_other_bytes(before: Sequence[str], now: Sequence[str]) -> bool:
 
 def _find_files_if_present(source: config.Source) -> dict[str, Path]:
     try:
-        return source.find_data_files()
+        return find_required_files(source)
     except DataError:  # the files were removed after they were read, which does no harm
         return {}
 

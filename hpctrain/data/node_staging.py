@@ -23,6 +23,7 @@ from hpctrain.atomic_file import replace_atomically
 from hpctrain.data.config import OnDisk
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.file_patterns import base_folder, list_matches
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.host.private_tmpdir import make_private_dir
@@ -55,7 +56,7 @@ def stage_data_to_local_disk(source: Any, node: Communicator, log: Callable[[str
 
     def copy_all() -> dict[str, str]:
         folder = _resolve_stage_dir(source.stage)
-        files = source.find_data_files()
+        files = find_required_files(source)
         distinct = dict.fromkeys(files.values())  # several variables may be in the same files
         copies = {path: _copy_to_stage_dir(path, folder, log) for path in distinct}
         return {key: str(copies[path]) for key, path in files.items()}

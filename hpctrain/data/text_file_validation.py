@@ -7,6 +7,7 @@ from pathlib import Path
 
 from hpctrain.data.config import Libsvm, NamedColumns, Source
 from hpctrain.data.file_io import DecompressingReader
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_size_checked_chunks
 from hpctrain.errors import BackendError, warn_user
 
@@ -29,7 +30,9 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     if not isinstance(source, NamedColumns | Libsvm):
         return ""
     # Reading also checks the size limits, which is all that is checked of LIBSVM files here.
-    small = [not p.is_dir() and _is_small_text_file(p) for p in source.find_data_files().values()]
+    small = [
+        not p.is_dir() and _is_small_text_file(p) for p in find_required_files(source).values()
+    ]
     if isinstance(source, Libsvm):
         return "the samples in the LIBSVM files; with --ranks 1, they are read"
     if not importlib.util.find_spec("pandas"):  # it may exist only in the job's container

@@ -7,8 +7,8 @@
 PowerSGD and the other exchanges are in `research/exchange/`.
 
 To add an exchange, subclass `Exchange` (base.py); research/exchange/delayed_allreduce.py is a short
-example. Then add its configuration class to config.py and to the union `ExchangeConfig` at the end
-of that file. docs/development/add-a-method.md has the details.
+example. Then add its configuration class to config.py, and its case to builders/exchange.py.
+docs/development/add-a-method.md has the details.
 """
 
 from __future__ import annotations

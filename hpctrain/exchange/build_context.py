@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 class ExchangeContext:
     """The model, communicator and optimizer settings needed to set up gradient communication.
 
-    It is passed to the `build` method of an [exchange] configuration.
+    It is passed to `builders/exchange.py`, and to the method `build` of a user's class.
     """
 
     flat: FlatModel

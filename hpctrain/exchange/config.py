@@ -1,22 +1,25 @@
 """Configuration of the [exchange] section: one class per `kind`, whose fields are its keys.
 
-A new exchange adds its class here and to the union `ExchangeConfig` at the end. This module must
-not import torch, so each `build` imports its implementation lazily. The algorithms are described in
-those modules.
+A new exchange adds its class here, to the union `ExchangeConfig` at the end, and to
+`builders/exchange.py`. This module must not import torch. Each implementation's module describes
+its algorithm.
 """
 
 from __future__ import annotations
 
 import math
 import re
-from abc import abstractmethod
 from typing import TYPE_CHECKING, Annotated, ClassVar, Literal, get_args
 
 from pydantic import BeforeValidator, Field, model_validator
 from pydantic_core import PydanticKnownError
 
 from hpctrain.config_base import KindConfig, Table, TaggedConfigUnion, Train
-from hpctrain.exchange.config_constraints import WARMUP_STAGE_RATIO, check_dtype_is_float32
+from hpctrain.exchange.config_constraints import (
+    WARMUP_STAGE_RATIO,
+    check_dtype_is_float32,
+    find_quantization_groups,
+)
 from hpctrain.optimizer import AdamW, Sgd
 
 if TYPE_CHECKING:
@@ -25,11 +28,7 @@ if TYPE_CHECKING:
     import torch
 
     from hpctrain.compress.topk.sparse_codec import SparseEncoding
-    from hpctrain.exchange.base import Exchange
-    from hpctrain.exchange.build_context import ExchangeContext
-    from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
     from hpctrain.optimizer import OptimizerConfig
-    from hpctrain.research.exchange.density_cost_model import MessageCostModel, StepTimeCostModel
     from hpctrain.transport.communicator import Communicator
 
     _Labels = Sequence[Hashable]
@@ -96,7 +95,7 @@ class ExchangeSettings(KindConfig):
         """Return the subgroups of `comm` that the exchange asks its NCCL reducer for. Local.
 
         Under `hpctrain.track`, all ranks of the job must create these subgroups before any replica
-        calls `build`. Subgroups that are passed to `ExchangeContext.connect` need not be listed.
+        is built. Subgroups that are passed to `ExchangeContext.connect` need not be listed.
         """
         return ()
 
@@ -156,10 +155,6 @@ class ExchangeSettings(KindConfig):
             ValueError: they are not; the message says what is allowed.
         """
 
-    @abstractmethod
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that sums gradients across ranks with these settings. Collective."""
-
 
 class Scoped(ExchangeSettings):
     """Base configuration that adds `scope`: the set of ranks over which gradients are summed.
@@ -177,7 +172,8 @@ class Scoped(ExchangeSettings):
 class ExchangeTable(Scoped):
     """Base class for the settings of a method that sums gradients across ranks: [exchange].
 
-    Subclass it to add a custom method. Most built-in methods derive from it too.
+    Subclass it to add a custom method, whose collective `build(self, context)` creates an
+    `Exchange` from an `ExchangeContext`. Most built-in methods derive from it too.
     """
 
     gives: ClassVar[Literal["gradient", "update"]] = "gradient"
@@ -238,7 +234,7 @@ class Dense(ExchangeTable):
     @property
     def is_noop_alone(self) -> bool:
         """True unless the gradient is rounded, or a subclass builds another exchange. Local."""
-        return self.wire_dtype == "native" and type(self).build is Dense.build
+        return self.wire_dtype == "native" and not hasattr(self, "build")
 
     @property
     def widens_bfloat16(self) -> bool:
@@ -261,8 +257,6 @@ class Dense(ExchangeTable):
 
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the groups within and across equal nodes, for the quantized all-reduce. Local."""
-        from hpctrain.exchange.dense_allreduce import find_quantization_groups
-
         nodes = find_quantization_groups(comm)
         node_sizes = {len(ranks) for ranks in nodes}
         if not self.wire_bits or len(node_sizes) > 1:
@@ -328,12 +322,6 @@ class Dense(ExchangeTable):
                 'use dense_backend = "horovod" or "mpi"'
             )
 
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that all-reduces the full gradient during backward. Collective."""
-        from hpctrain.exchange.dense_allreduce import build_dense_exchange
-
-        return build_dense_exchange(self, context)
-
 
 class Tuned(Table):
     """Settings for tuning the fraction of gradient elements that top-k sends: [exchange.tune].
@@ -361,23 +349,6 @@ class Tuned(Table):
                 f"lowest = {self.lowest:g} is above highest = {self.highest:g}; swap them"
             )
         return self
-
-    def build_cost_model(self, seconds: StepTimeCostModel) -> MessageCostModel:
-        """Return the model of a message's cost that is used to tune the top-k density. Local.
-
-        The key `cost` selects bits, packets, or the measured time model passed as `seconds`.
-        """
-        from hpctrain.research.exchange.density_cost_model import BitsCostModel, PacketCostModel
-
-        header_bits = 8.0 * self.header_bytes
-        if self.cost == "bits":
-            return BitsCostModel(c1=1.0, c0=header_bits)
-        if self.cost == "packets":
-            packet_bits = 8 * self.packet_bytes
-            return PacketCostModel(
-                c1=packet_bits + header_bits, c0=header_bits, packet_bits=packet_bits
-            )
-        return seconds
 
 
 class TopkSettings(Scoped):
@@ -503,9 +474,10 @@ class TopkSettings(Scoped):
 
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
-        from hpctrain.exchange.topk.dense_sums_gpu import find_summing_nodes
-
-        return find_summing_nodes(self.for_device(on_cpu=False), comm)
+        has_one_rank_per_node = comm.topology.n_nodes == comm.size
+        if not self.hierarchy or self.dense_backend == "mpi" or has_one_rank_per_node:
+            return []
+        return list(comm.topology.ranks_by_node)
 
     def count_residuals(
         self, optimizer: OptimizerConfig, n_replicas: int, n_nodes: int, n_ranks: int
@@ -597,13 +569,6 @@ class TopkSettings(Scoped):
 
         return SparseEncoding(self.index, self.values, self.density)
 
-    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback | None:
-        """Create the object that switches gradient buckets between top-k and dense all-reduce.
-
-        This default returns None, which means that top-k is always used. Local.
-        """
-        return None
-
 
 _TUNING_CAUTION = (
     "with error feedback, a tuned density sent up to 4 times the bits of the best fixed one in our "
@@ -674,12 +639,6 @@ class Topk(TopkSettings):
         """Return these settings with "gradient" as the default of `gives`. Local."""
         return self.with_default_gives("gradient")
 
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that sums top-k sparsified gradients across ranks. Collective."""
-        from hpctrain.exchange.topk.topk_exchange import TopkExchange
-
-        return TopkExchange(self, context)
-
 
 class Auto(TopkSettings):
     """Configuration of compression chosen by measured step time: [exchange] kind = "auto".
@@ -708,27 +667,7 @@ class Auto(TopkSettings):
             return
         check_dtype_is_float32(self.kind, train.dtype)
         # Called only for its error if a top-k key is set.
-        self._to_dense_config(f'optimizer.kind = "{optimiser.kind}"')
-
-    def make_switch(self, n_buckets: int, comm: Communicator) -> DenseAllreduceFallback:
-        """Create the object that times top-k against a dense all-reduce for each bucket. Local.
-
-        It then selects the faster of the two.
-        """
-        from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
-
-        return DenseAllreduceFallback(self.hysteresis, self.retry_share, n_buckets, comm)
-
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Set up automatic gradient compression for the configured optimizer. Collective.
-
-        That is top-k, or a dense all-reduce that chooses between 16 and 4 bits by timing.
-        """
-        if context.optimiser and self.uses_dense_allreduce(context.optimiser):
-            return self._to_dense_config(context.optimiser.kind).build(context)
-        from hpctrain.exchange.topk.topk_exchange import TopkExchange
-
-        return TopkExchange(self, context)
+        self.to_dense_config(f'optimizer.kind = "{optimiser.kind}"')
 
     def for_loop(self, optimiser: str) -> ExchangeConfig:
         """Return the gradient compression settings that "auto" means in a user's own loop. Local.
@@ -743,7 +682,7 @@ class Auto(TopkSettings):
             return self
         if optimiser == "SGD":
             return self.model_copy(update={"gives": "gradient"})
-        return self._to_dense_config(optimiser)
+        return self.to_dense_config(optimiser)
 
     @property
     def sums_inside_groups(self) -> bool:
@@ -766,7 +705,7 @@ class Auto(TopkSettings):
         """Return True if this optimizer gets a quantized dense all-reduce instead of top-k."""
         return self.gives == "update" and not isinstance(optimizer, Sgd)
 
-    def _to_dense_config(self, optimizer: str) -> Dense:
+    def to_dense_config(self, optimizer: str) -> Dense:
         """Return the settings of a dense all-reduce that chooses between 16 and 4 bits by timing.
 
         That is `Dense(wire_dtype="auto")`. It raises ValueError if the user set a top-k key.
@@ -810,15 +749,6 @@ class PowerSgd(ExchangeTable):
         """Count one residual per rank. Local."""
         return n_ranks
 
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that all-reduces low-rank PowerSGD factors of gradients. Collective.
-
-        It raises ConfigError unless the model is float32.
-        """
-        from hpctrain.research.exchange.powersgd import PowerSgdExchange
-
-        return PowerSgdExchange(self, context.flat, context.comm)
-
 
 class Quantize(ExchangeTable):
     """Configuration of sign or QSGD gradient quantization: [exchange] kind = "quantize"."""
@@ -856,15 +786,6 @@ class Quantize(ExchangeTable):
         """Count one residual per rank. Local."""
         return n_ranks
 
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that sums sign- or QSGD-quantized gradients across ranks. Collective.
-
-        It raises ConfigError unless the model is float32.
-        """
-        from hpctrain.research.exchange.quantize import QuantizeExchange
-
-        return QuantizeExchange(self, context.flat, context.comm, context.seed)
-
 
 class Delayed(ExchangeTable):
     """Configuration of an all-reduce with a delayed result: [exchange] kind = "delayed"."""
@@ -879,12 +800,6 @@ class Delayed(ExchangeTable):
         """Number of steps between computing a gradient and applying it: the key `delay`."""
         return self.delay
 
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create the object that applies all-reduced gradients some steps late. Collective."""
-        from hpctrain.research.exchange.delayed_allreduce import DelayedAllreduceExchange
-
-        return DelayedAllreduceExchange(context.flat, context.comm.duplicate(), self.delay)
-
 
 class NoExchange(ExchangeSettings):
     """Configuration for training in which ranks share no gradients: [exchange] kind = "none"."""
@@ -898,13 +813,7 @@ class NoExchange(ExchangeSettings):
     @property
     def is_noop_alone(self) -> bool:
         """True unless a subclass builds another exchange. Local."""
-        return type(self).build is NoExchange.build
-
-    def build(self, context: ExchangeContext) -> Exchange:
-        """Create a stand-in for the all-reduce that leaves each gradient on its own rank. Local."""
-        from hpctrain.exchange.no_exchange import NoCommunicationExchange
-
-        return NoCommunicationExchange(context.flat)
+        return not hasattr(self, "build")
 
 
 ExchangeConfig = Annotated[

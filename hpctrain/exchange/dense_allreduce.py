@@ -35,6 +35,7 @@ from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.bucket_sizing import BucketSizing, Method
 from hpctrain.exchange.buckets import GradientBucket, make_buckets, split_large_buckets
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.config_constraints import find_quantization_groups
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State, shard_bounds
@@ -44,12 +45,17 @@ from hpctrain.transport.dense_reducer import horovod_step_metrics
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Dense
     from hpctrain.exchange.int4_allreduce import QuantizationResidual, QuantizedReducer
-    from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
+    from hpctrain.exchange.int4_allreduce_gpu import CodecChooser, GpuQuantizedReducer
     from hpctrain.transport.communicator import GpuReducer, ReduceScatterReducer
 
 
-def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
-    """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective."""
+def build_dense_exchange(
+    config: Dense, context: ExchangeContext, choose_fused_codec: CodecChooser | None = None
+) -> DenseExchange:
+    """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective.
+
+    `choose_fused_codec` provides the 4-bit codec of `gpu_kernel = "triton"`.
+    """
     flat = context.flat
     buckets = make_dense_buckets(config, flat, context.bucket_sizing)
     names = [bucket.name for bucket in buckets]
@@ -64,7 +70,9 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
     residual = None
     if config.wire_bits:
         # One object both sums the buckets and keeps their rounding errors.
-        residual = _build_quantized_reducer(config, buckets, context, scatter=scatter)
+        residual = _build_quantized_reducer(
+            config, buckets, context, choose_fused_codec, scatter=scatter
+        )
         reducer = residual
     else:
         reducer = context.make_reducer(
@@ -89,29 +97,22 @@ def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchan
     return exchange
 
 
-def find_quantization_groups(comm: Communicator) -> list[tuple[int, ...]]:
-    """Return the GPU ranks that sum their gradients before quantizing: those of each node. Local.
-
-    On a single node, each rank quantizes its own gradient.
-    """
-    nodes = list(comm.topology.ranks_by_node)
-    if len(nodes) > 1:
-        return nodes
-    return [(rank,) for rank in nodes[0]]
-
-
 def _build_quantized_reducer(
-    config: Dense, buckets: Sequence[GradientBucket], context: ExchangeContext, *, scatter: bool
+    config: Dense,
+    buckets: Sequence[GradientBucket],
+    context: ExchangeContext,
+    choose_fused_codec: CodecChooser | None,
+    *,
+    scatter: bool,
 ) -> QuantizedReducer | GpuQuantizedReducer:
     """Create the gradient all-reduce in 4 or 16 bits with error feedback. Collective.
 
     NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
     Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
     """
-    from hpctrain.exchange.int4_allreduce import QuantizedReducer
+    from hpctrain.exchange.int4_allreduce import QuantizedReducer, warn_of_unused_kernels
 
     formats = config.wire_bits
-    fused = config.gpu_kernel == "triton"
     names = [bucket.name for bucket in buckets]
     nodes = find_quantization_groups(context.comm)
     has_equal_nodes = len({len(ranks) for ranks in nodes}) == 1
@@ -122,13 +123,11 @@ def _build_quantized_reducer(
             from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
             nccl = cast("GpuReducer", reducer)
-            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes, fused=fused)
+            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes, choose_fused_codec)
         if reducer:
             reducer.close()
 
-    if fused:
-        from hpctrain.research.exchange.fused_codec import warn_of_unused_kernels
-
+    if choose_fused_codec:
         warn_of_unused_kernels(
             context.comm,
             "it needs NCCL between several GPUs, equally many ranks on all nodes, and an optimizer "

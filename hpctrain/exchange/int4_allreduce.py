@@ -25,6 +25,7 @@ into the same residual as its own gradient.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Iterator, Sequence
 
@@ -40,6 +41,7 @@ from hpctrain.compress.int4.allreduce import (
 from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, make_int4_codec
 from hpctrain.compress.int4.levels import CHUNK
 from hpctrain.compress.residual_buffers import ResidualBuffers
+from hpctrain.errors import warn_user
 from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
@@ -390,3 +392,14 @@ class QuantizedReducer(QuantizationResidual):
             peers = (rank for rank in range(inside.size) if rank != inside.rank)
             handles += [inside.isend(message, rank, _NODE_GATHER_TAG) for rank in peers]
         return join_handles(handles)
+
+
+def warn_of_unused_kernels(comm: Communicator, reason: str) -> None:
+    """Say on rank 0 that the requested Triton kernels are not used, and why. Local."""
+    if comm.rank == 0:
+        text = (
+            f'warning: exchange.gpu_kernel = "triton" is not used, because {reason}. All ranks '
+            'continue as with gpu_kernel = "torch"'
+        )
+        warn_user(text)
+        logging.getLogger(__name__).info("%s", text)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 
 import torch
 from torch import Tensor
@@ -31,10 +31,12 @@ from hpctrain.exchange.compressed_base import check_float32_model
 from hpctrain.exchange.int4_allreduce import QuantizationResidual
 from hpctrain.exchange.int4_groups_gpu import GpuGroupRoutes
 from hpctrain.transport import nccl_network
-from hpctrain.transport.communicator import AsyncOpHandle, GpuReducer
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator, GpuReducer
 from hpctrain.transport.communicator_base import time_communication
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 
+CodecChooser = Callable[[Communicator, torch.device], DeviceCodec]
+"""Returns a 4-bit codec that works on all ranks. Collective."""
 _DIVISOR_TIMEOUT_S = 0.002
 """Seconds that a bucket waits for the ranks to agree on the number to divide gradients by.
 
@@ -53,7 +55,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: The model and its ranks.
         reducer: The NCCL reducer that carries the messages.
         groups: The ranks of each sender, which sum their gradients before quantizing.
-        fused: Use the Triton kernels for 4 bits, if they work on all ranks.
+        choose_fused_codec: Provides the codec for 4 bits, in place of the torch code.
     """
 
     name = "quantized all-reduce"
@@ -66,8 +68,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: ExchangeContext,
         reducer: GpuReducer,
         groups: Sequence[Sequence[int]],
-        *,
-        fused: bool = False,
+        choose_fused_codec: CodecChooser | None = None,
     ) -> None:
         flat = context.flat
         self._comm = context.comm
@@ -105,10 +106,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         # Without groups of nodes there is a single hop, which is a plain all-to-all.
         self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
         with links.use_comm_stream():
-            if fused:
-                from hpctrain.research.exchange.fused_codec import choose_fused_or_torch
-
-                int4 = choose_fused_or_torch(self._comm, device)
+            if choose_fused_codec:
+                int4 = choose_fused_codec(self._comm, device)
             else:
                 int4 = Int4DeviceCodec(device)
         self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS, job_layout_warnings
+from hpctrain.data.missing_files import describe_missing_files
 from hpctrain.launch.job_spec import BatchJob
 
 
@@ -36,7 +37,7 @@ def find_job_warnings(run: Run, job: BatchJob, environment: Mapping[str, str]) -
         advice = size.times(1e9).advice(per=" per billion parameters") if size else None
         if advice and not run.checkpoint.compact:
             yield advice
-    if missing := run.data.describe_missing_files(environment):
+    if missing := describe_missing_files(run.data, environment):
         yield missing
     # If `executable.path` is empty, the job uses the Python of a container or of the site's setup,
     # whose packages are unknown here.

@@ -1,9 +1,9 @@
-"""Built-in models, their losses, and the building of a configured model.
+"""Built-in models, their losses, and the loading of a user's model.
 
-`config.py` has one configuration class per `model.kind`, whose `build(spec)` returns the module. A
-model is built for the data that it will see (`Spec`) and rejects data that it does not fit. Its
-initial values depend only on torch's global seed: the caller seeds torch, then calls `build`. They
-are drawn in float32 and converted afterwards in a float64 run, so both start from the same point.
+`config.py` has one configuration class per `model.kind`, for which `builders/models.py` creates the
+module. A model is built for the data that it will see (`Spec`) and rejects data that it does not
+fit. Its initial values depend only on torch's global seed, which the caller sets first. They are
+drawn in float32 and converted afterwards in a float64 run, so both start from the same point.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
 """Configuration classes of the [model] section: one class per `kind`, whose fields are its keys.
 
-Importing this module does not load torch. Each `build` imports the module that implements and
-documents its model.
+Importing this module does not load torch. `builders/models.py` creates the model, and each model's
+module documents it.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, model_validator
@@ -16,8 +15,6 @@ from hpctrain.data.config import Source, Text
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
-    from torch import nn
-
     from hpctrain.data.spec import Spec
 
 
@@ -34,20 +31,6 @@ class ModelKeys(Table):
 
         Raises:
             ValueError: It does not.
-        """
-
-    def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the module for an existing run, without the checks that only new runs get."""
-        return self.build(spec)
-
-    @abstractmethod
-    def build(self, spec: Spec) -> nn.Module:
-        """Create the `nn.Module`, sized for the dataset that `spec` describes.
-
-        The module maps a batch of inputs to outputs.
-
-        Raises:
-            ConfigError: The model does not support the data.
         """
 
 
@@ -103,17 +86,6 @@ class Logistic(ModelTable):
     bias: bool = True
     """Add a bias (intercept) term."""
 
-    def build(self, spec: Spec) -> nn.Module:
-        """Build a single linear layer, sized for the dataset that `spec` describes.
-
-        Raises:
-            ConfigError: the data are not float vectors or images.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.logistic import make_logistic
-
-        return make_logistic(self, spec)
-
 
 class Mlp(ModelTable):
     """[model] kind = "mlp": linear layers with an activation between them."""
@@ -126,17 +98,6 @@ class Mlp(ModelTable):
     """Activation function after each hidden layer."""
     dropout: float = Field(default=0.0, ge=0.0, lt=1.0)
     """Dropout probability after each hidden layer."""
-
-    def build(self, spec: Spec) -> nn.Module:
-        """Build the multi-layer perceptron: (B, *input_shape) -> (B, n_outputs).
-
-        Raises:
-            ConfigError: the data are not float vectors or images.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.mlp import make_mlp
-
-        return make_mlp(self, spec)
 
 
 class Cnn(ModelTable):
@@ -156,17 +117,6 @@ class Cnn(ModelTable):
         """Return True if a CNN suits the dataset: float images (channels, height, width)."""
         return super().supports_data(spec) and len(spec.input_shape) == 3
 
-    def build(self, spec: Spec) -> nn.Module:
-        """Build the CNN: (B, channels, height, width) -> (B, n_outputs).
-
-        Raises:
-            ConfigError: the data are not images, or too small for so many blocks.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.cnn import make_cnn
-
-        return make_cnn(self, spec)
-
 
 class Resnet20(ModelTable):
     """[model] kind = "resnet20": a ResNet with 20 layers, for images of about 32x32 pixels."""
@@ -182,17 +132,6 @@ class Resnet20(ModelTable):
     def supports_data(cls, spec: Spec) -> bool:
         """Return True if ResNet-20 suits the data: float images (channels, height, width)."""
         return super().supports_data(spec) and len(spec.input_shape) == 3
-
-    def build(self, spec: Spec) -> nn.Module:
-        """Build ResNet-20: (B, channels, height, width) -> (B, n_outputs).
-
-        Raises:
-            ConfigError: the data are not images of at least 8x8 pixels.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.resnet20 import make_resnet20
-
-        return make_resnet20(self, spec)
 
 
 class Unet(ModelTable):
@@ -231,17 +170,6 @@ class Unet(ModelTable):
             hint += " If the channels are on the last axis, set data.channels_last."
         return hint
 
-    def build(self, spec: Spec) -> nn.Module:
-        """Build the U-Net.
-
-        Raises:
-            ConfigError: The inputs and targets are not fields on the same grid.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.unet import UnetModule
-
-        return UnetModule(self.channels, spec)
-
 
 class Gpt(ModelTable):
     """[model] kind = "gpt": a decoder-only transformer, sized for the data's vocabulary."""
@@ -270,17 +198,6 @@ class Gpt(ModelTable):
     def supports_data(cls, spec: Spec) -> bool:
         """Return True if GPT suits the dataset: language modeling on token sequences."""
         return spec.task == "language"
-
-    def build(self, spec: Spec) -> nn.Module:
-        """Build the transformer: int64 (B, T ≤ context) -> (B, T, n_outputs).
-
-        Raises:
-            ConfigError: the data are not tokens.
-        """
-        self.require_fit(spec)
-        from hpctrain.models.gpt import make_gpt
-
-        return make_gpt(self, spec)
 
 
 class CustomModel(ModelKeys):
@@ -316,24 +233,6 @@ class CustomModel(ModelKeys):
         if self.uses_from_pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
             raise ValueError(data.describe_missing_tokenizer(name))
-
-    def build(self, spec: Spec) -> nn.Module:
-        """Create the model by calling the function that the user named in `model.kind`.
-
-        The function receives `spec`, the description of the dataset's shapes and task.
-
-        Raises:
-            ConfigError: The function is missing, rejects the arguments, or returns no module.
-        """
-        from hpctrain.models.custom_model import make_custom_model
-
-        return make_custom_model(self, spec)
-
-    def rebuild(self, spec: Spec) -> nn.Module:
-        """Create the model of an existing run, without new runs' checks and mode changes."""
-        from hpctrain.models.custom_model import make_custom_model
-
-        return make_custom_model(self, spec, is_new_run=False)
 
 
 _BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Unet | Gpt

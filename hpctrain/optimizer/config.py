@@ -1,22 +1,15 @@
 """Configuration of the [optimizer] section: one class per `kind`, whose fields are its keys.
 
-This module must not import torch, so each `build` imports its implementation lazily.
+This module must not import torch. `builders/optimizer.py` creates the optimizers.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
 from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
-
-if TYPE_CHECKING:
-    from hpctrain.optimizer.base import Optimizer
-    from hpctrain.optimizer.param_shard import ParameterShard
-    from hpctrain.params.flat import FlatModel
 
 _ADAM_CLASSES = tuple(f"torch.optim:{name}" for name in ("Adam", "AdamW", "NAdam", "RAdam"))
 """The optimizer classes whose second moments can be read."""
@@ -73,10 +66,6 @@ class OptimizerTable(Table):
                 "optimizer.sharded = true splits them among the ranks: drop one of the two"
             )
 
-    @abstractmethod
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the optimizer for a model's parameters, or for this rank's shard."""
-
 
 class Sgd(OptimizerTable):
     """Configuration of stochastic gradient descent: [optimizer] kind = "sgd".
@@ -109,12 +98,6 @@ class Sgd(OptimizerTable):
             raise ValueError("half_life_batch has no effect without momentum; drop it")
         return self
 
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the SGD optimizer for a model's parameters, or for this rank's shard."""
-        from hpctrain.optimizer.sgd import SgdOptimizer
-
-        return SgdOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded"}))
-
 
 class Group(Table):
     """Base configuration of a parameter group, [[optimizer.group]], selected by name patterns."""
@@ -140,16 +123,6 @@ class MuonGroup(Group):
     weight_decay: float = Field(default=0.1, ge=0.0)
     """Decoupled weight decay."""
 
-    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
-        """Create the Muon optimizer for the parameters with these indices.
-
-        Raises:
-            ConfigError: not all of them are matrices of hidden layers.
-        """
-        from hpctrain.optimizer.muon import MuonOptimizer
-
-        return MuonOptimizer(flat, positions, **self.model_dump(exclude={"kind", "match"}))
-
 
 class ClassGroup(Group):
     """Configuration of a parameter group with its own `torch.optim.Optimizer` class."""
@@ -160,17 +133,6 @@ class ClassGroup(Group):
     """The optimizer's keyword arguments, without the learning rate."""
 
     _check_args = field_validator("args")(_reject_lr_in_args)
-
-    def build(self, flat: FlatModel, positions: Sequence[int]) -> Optimizer:
-        """Create the group's torch optimizer for the parameters with these indices.
-
-        Raises:
-            ConfigError: the class cannot be imported or used.
-        """
-        from hpctrain.optimizer.torch_optimizer_wrapper import build_torch_optimizer
-
-        group = {"params": [flat.parameters[i] for i in positions], "lr_scale": self.lr_scale}
-        return build_torch_optimizer("optimizer.group.kind", self.kind, self.args, [group], flat)
 
 
 class SameGroup(Group):
@@ -233,19 +195,6 @@ class AdamW(OptimizerTable):
         """
         return not self.group
 
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the AdamW optimizer for a model's parameters, or for this rank's shard.
-
-        Parameter groups that are configured with another optimizer get their own.
-        """
-        if self.group:
-            from hpctrain.optimizer.param_groups import build_grouped_optimizer
-
-            return build_grouped_optimizer(self, flat)
-        from hpctrain.optimizer.adamw import AdamWOptimizer
-
-        return AdamWOptimizer(flat, shard, **self.model_dump(exclude={"kind", "sharded", "group"}))
-
 
 class CustomOptimizer(OptimizerTable):
     """Configuration of any `torch.optim.Optimizer`: [optimizer] kind = "package.module:Class".
@@ -275,18 +224,6 @@ class CustomOptimizer(OptimizerTable):
     def has_flat_state(self) -> bool:
         """False, because a torch optimizer keeps its state per parameter, not in flat vectors."""
         return False
-
-    def build(self, flat: FlatModel, shard: ParameterShard | None = None) -> Optimizer:
-        """Create the configured `torch.optim` optimizer for a model's parameters.
-
-        Parameter groups that are configured with another optimizer get their own.
-
-        Raises:
-            ConfigError: a class cannot be imported or used, or a group matches no parameter.
-        """
-        from hpctrain.optimizer.param_groups import build_grouped_optimizer
-
-        return build_grouped_optimizer(self, flat)
 
 
 OptimizerConfig = Annotated[

@@ -4,64 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
-from typing import Any
 
 import torch
 
 from hpctrain.errors import ConfigError
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimizer.base import Optimizer
-from hpctrain.optimizer.config import AdamW, CustomOptimizer, Group, SameGroup
+from hpctrain.optimizer.config import Group
 from hpctrain.optimizer.first_moment import FirstMoment
-from hpctrain.optimizer.param_shard import ParameterShard
-from hpctrain.optimizer.torch_optimizer_wrapper import build_torch_optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator
 
-_MAIN_OPTIMIZER = "rest"
-"""The name in checkpoints of the optimizer that the [optimizer] section itself configures."""
 
-
-def build_grouped_optimizer(config: AdamW | CustomOptimizer, flat: FlatModel) -> Optimizer:
-    """Create the optimizer for a model whose parameters are divided into groups. Local.
-
-    Each group that names a `kind` gets its own optimizer; the main one updates the rest.
-
-    Raises:
-        ConfigError: an optimizer class cannot be used, or a group matches no parameter.
-    """
-    rest = {name: position for position, name in enumerate(flat.names)}
-    groups: list[dict[str, Any]] = []
-    others: dict[str, Optimizer] = {}
-    for number, group in enumerate(config.group):
-        positions = [rest.pop(name) for name in _match_parameter_names(group, list(rest))]
-        if isinstance(group, SameGroup):
-            params = [flat.parameters[i] for i in positions]
-            groups.append({"params": params, "lr_scale": group.lr_scale} | group.args)
-        else:
-            class_name = group.kind.rpartition(":")[2]
-            name = f"{class_name} {number}"
-            others[name] = group.build(flat, positions)
-    # With several optimizers, `GroupedOptimizer` clips all gradients together.
-    clip_norm = None if others else config.clip_norm
-    if isinstance(config, AdamW):
-        ungrouped = config.model_copy(update={"group": [], "clip_norm": clip_norm})
-        shard = ParameterShard([flat.slices[i] for i in rest.values()], comm=None)
-        first = {_MAIN_OPTIMIZER: ungrouped.build(flat, shard)}
-        return GroupedOptimizer(flat, first | others, config.clip_norm, config.half_life_batch)
-    if rest:
-        params = [flat.parameters[i] for i in rest.values()]
-        groups.append({"params": params, "lr_scale": 1.0})
-    if groups:
-        main = build_torch_optimizer("optimizer", config.kind, config.args, groups, flat, clip_norm)
-        if not others:
-            return main
-        others = {_MAIN_OPTIMIZER: main} | others
-    return GroupedOptimizer(flat, others, config.clip_norm, half_life_batch=None)
-
-
-def _match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
+def match_parameter_names(group: Group, names: Sequence[str]) -> list[str]:
     """Return the parameter names that match a parameter group's glob patterns.
 
     Raises:

@@ -1,25 +1,25 @@
 """Configuration classes of the `[[regularizer]]` sections: one class per `kind`.
 
-This module does not import torch. Each class imports its implementation in `build`, and the
+This module does not import torch. `builders/regularize.py` creates the regularizers, and each
 implementation's module describes the algorithm.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field
 
 from hpctrain.config_base import KindConfig, TaggedConfigUnion
 
-if TYPE_CHECKING:
-    from hpctrain.params.flat import FlatModel
-    from hpctrain.regularize.regularizers import Regularizer
-
 
 class RegularizerTable(KindConfig):
-    """Base class of the `[[regularizer]]` configuration sections."""
+    """Base class of the `[[regularizer]]` configuration sections.
+
+    A user's subclass defines the method `build(self, flat, replica_seed)`, which creates a
+    `Regularizer`. It gets the model at its initial parameters, and a seed that is identical on the
+    ranks of a replica.
+    """
 
     adjusts_gradient: ClassVar[bool] = True
     """True if the regularizer adds to the all-reduced gradient, so the exchange must produce a
@@ -33,15 +33,6 @@ class RegularizerTable(KindConfig):
         All ranks of a model replica must then draw identical numbers.
         """
         return False
-
-    @abstractmethod
-    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that this section configures, for one model.
-
-        Args:
-            flat: The model, at its initial parameters.
-            replica_seed: A seed that is identical on the ranks of a replica.
-        """
 
 
 class Sam(RegularizerTable):
@@ -64,12 +55,6 @@ class Sam(RegularizerTable):
         """
         return self.form == "average"
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the sharpness-aware minimization regularizer for one model."""
-        from hpctrain.research.regularize.sharpness_aware import SharpnessAwarePerturbation
-
-        return SharpnessAwarePerturbation(self, flat, replica_seed)
-
 
 class Spectral(RegularizerTable):
     """Configuration of spectral regularization: [[regularizer]] kind = "spectral"."""
@@ -85,15 +70,6 @@ class Spectral(RegularizerTable):
     above 1 and flatter near 0.
     """
 
-    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that penalizes each layer's largest singular value.
-
-        `replica_seed` is not used.
-        """
-        from hpctrain.research.regularize.spectral_penalty import SpectralPenalty
-
-        return SpectralPenalty(self, flat)
-
 
 class Wasserstein(RegularizerTable):
     """Configuration of Wasserstein regularization: [[regularizer]] kind = "wasserstein"."""
@@ -102,15 +78,6 @@ class Wasserstein(RegularizerTable):
     """Keep each parameter tensor's values close to their initial distribution."""
     strength: float = Field(default=1.0, gt=0.0)
     """Weight of the Wasserstein penalty in the loss."""
-
-    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the regularizer that keeps weights near their initial distribution.
-
-        The model's current parameters are the reference of this Wasserstein penalty.
-        """
-        from hpctrain.research.regularize.wasserstein_penalty import WassersteinPenalty
-
-        return WassersteinPenalty(self, flat)
 
 
 class Noise(RegularizerTable):
@@ -132,12 +99,6 @@ class Noise(RegularizerTable):
     def draws_on_device(self) -> bool:
         """Always True: all ranks of a replica must generate the same noise on their devices."""
         return True
-
-    def build(self, flat: FlatModel, replica_seed: int) -> Regularizer:
-        """Create the gradient noise regularizer for one model."""
-        from hpctrain.research.regularize.gradient_noise import GradientNoise
-
-        return GradientNoise(self, flat, replica_seed)
 
 
 RegularizerConfig = Annotated[

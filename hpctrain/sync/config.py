@@ -1,13 +1,13 @@
 """Configuration classes of the `[[sync]]` sections: one class per `kind`, one field per key.
 
-This module does not import torch. Each class imports its implementation in `build`, and the
+This module does not import torch. `builders/sync.py` creates the rules, and each
 implementation's module describes the algorithm.
 """
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from typing import TYPE_CHECKING, Annotated, ClassVar, Literal
+from collections.abc import Sequence
+from typing import Annotated, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
 
@@ -22,9 +22,6 @@ from hpctrain.sync.outer_optimizer import (
 )
 from hpctrain.sync.outer_schedule import LONGEST_PERIOD, PERIOD_AT_PEAK, SHORTEST_PERIOD
 from hpctrain.sync.sync_schedule import Unit
-
-if TYPE_CHECKING:
-    from hpctrain.sync.rule import Rule, RuleContext
 
 _INT4_BYTES = 0.5 + 2 / 256
 """Bytes per element of a 4-bit message, with its scales."""
@@ -48,7 +45,11 @@ its NUMA domain; cross: those with the same local index on the other nodes.
 
 
 class RuleTable(KindConfig):
-    """Base class of the `[[sync]]` configuration sections, with the keys that all methods share."""
+    """Base class of the `[[sync]]` configuration sections, with the keys that all methods share.
+
+    A user's subclass defines the collective method `build(self, context)`, which creates a `Rule`
+    from a `RuleContext`.
+    """
 
     scope: Scope = "world"
     """The set of replicas that synchronize with each other."""
@@ -132,7 +133,7 @@ class RuleTable(KindConfig):
     def may_have_need(self, name: Literal["reads_gradient_norm", "needs_rebuild"]) -> bool:
         """Return the flag `name`, or True if it was not declared for this class's rule. Local.
 
-        A subclass that overrides `build` creates a different rule than its parent, so it does not
+        A subclass that defines `build` creates a different rule than its parent, so it does not
         inherit the parent's value of the flag.
         """
         for cls in type(self).__mro__:
@@ -212,10 +213,6 @@ class RuleTable(KindConfig):
         """
         passed = [int(every) for start, every in self.schedule if start <= epoch]
         return passed[-1] if passed else self.every
-
-    @abstractmethod
-    def build(self, context: RuleContext) -> Rule:
-        """Create the parameter synchronization method that this section configures. Collective."""
 
 
 class Average(RuleTable):
@@ -368,15 +365,6 @@ class Average(RuleTable):
         keeps_start = self.adapt == "diversity" or self.wire_dtype == "int4"
         return [(1 if keeps_start else 0, n_groups)]
 
-    def build(self, context: RuleContext) -> Rule:
-        """Create the local SGD rule that periodically averages the model replicas. Collective."""
-        from hpctrain.sync.average import LocalSgdRule
-        from hpctrain.sync.orthogonal import OrthogonalOuterRule
-
-        if isinstance(self.outer, Orthogonal):
-            return OrthogonalOuterRule(self, context)
-        return LocalSgdRule(self.for_replicas(context.members.size), context)
-
 
 class Leader(RuleTable):
     """Configuration of Leader SGD (pull toward the best replica): [[sync]] kind = "leader"."""
@@ -466,12 +454,6 @@ class Leader(RuleTable):
         """Count the saved vectors: with `drip`, one copy of the leader per replica. Local."""
         return [(1 if self.drip else 0, n_replicas)]
 
-    def build(self, context: RuleContext) -> Rule:
-        """Create the synchronous or asynchronous Leader SGD rule. Collective."""
-        from hpctrain.research.sync.leader import build_leader_sgd_rule
-
-        return build_leader_sgd_rule(self, context)
-
 
 class Elastic(RuleTable):
     """Configuration of elastic averaging SGD (EASGD): [[sync]] kind = "elastic"."""
@@ -495,17 +477,6 @@ class Elastic(RuleTable):
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
         """Count the saved vectors: one center variable per group. Local."""
         return [(1, n_groups)]
-
-    def build(self, context: RuleContext) -> Rule:
-        """Create the synchronous or asynchronous elastic averaging rule. Collective."""
-        from hpctrain.research.sync.elastic_averaging import (
-            AsyncElasticAveragingRule,
-            ElasticAveragingRule,
-        )
-
-        if self.asynchronous:
-            return AsyncElasticAveragingRule(self.period, self.beta / context.members.size, context)
-        return ElasticAveragingRule(self, context)
 
 
 class Downpour(RuleTable):
@@ -532,11 +503,26 @@ class Downpour(RuleTable):
         """Count the saved vectors: the parameter server's weights, once per group. Local."""
         return [(1, n_groups)]
 
-    def build(self, context: RuleContext) -> Rule:
-        """Create the rule that runs DOWNPOUR, asynchronous parameter-server SGD. Collective."""
-        from hpctrain.research.sync.downpour import DownpourRule
 
-        return DownpourRule(self, context)
+def check_mixing_matrix(rows: Sequence[Sequence[float]]) -> None:
+    """Check that a mixing matrix is doubly stochastic, so that it preserves the mean.
+
+    Raises:
+        ValueError: not square, a negative entry, or a row or column that does not sum to 1.
+    """
+    if not rows or any(len(row) != len(rows) for row in rows):
+        raise ValueError("a mixing matrix must be square, with a row per replica")
+    for i, row in enumerate(rows):
+        for j, entry in enumerate(row):
+            if entry < 0:
+                raise ValueError(f"entry [{i}, {j}] = {entry:g} of the mixing matrix is negative")
+    for name, lines in (("row", rows), ("column", zip(*rows, strict=True))):
+        for index, total in enumerate(map(sum, lines)):
+            if abs(total - 1.0) > 1e-6:
+                raise ValueError(
+                    f"{name} {index} of the mixing matrix sums to {total:g}; rows and columns must "
+                    "sum to 1, or the mean of the replicas would move"
+                )
 
 
 class Gossip(RuleTable):
@@ -566,10 +552,6 @@ class Gossip(RuleTable):
     @classmethod
     def _check_doubly_stochastic(cls, matrix: list[list[float]] | None) -> list[list[float]] | None:
         if matrix is not None:
-            from hpctrain.research.sync.gossip_mixing import check_mixing_matrix
-
-            if any(len(row) != len(matrix) for row in matrix):
-                raise ValueError("a mixing matrix must be square, with a row per replica")
             check_mixing_matrix(matrix)
         return matrix
 
@@ -580,17 +562,6 @@ class Gossip(RuleTable):
                 f"sync.matrix has {len(self.matrix)} rows and there are {count} replicas; give one "
                 'row per replica, or a graph such as "ring"'
             )
-
-    def build(self, context: RuleContext) -> Rule:
-        """Create the gossip averaging rule. Collective.
-
-        Raises:
-            ConfigError: `matrix` is for another number of replicas.
-        """
-        from hpctrain.research.sync.gossip import GossipRule
-
-        self.require_replicas(context.members.size)
-        return GossipRule(self, context)
 
 
 class FedAware(RuleTable):
@@ -623,12 +594,6 @@ class FedAware(RuleTable):
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
         """Count each replica's saved vectors: starting parameters and update average. Local."""
         return [(2, n_replicas)]
-
-    def build(self, context: RuleContext) -> Rule:
-        """Create the rule that combines the model replicas' updates by FedAWARE. Collective."""
-        from hpctrain.research.sync.fedaware import FedAwareRule
-
-        return FedAwareRule(self, context)
 
 
 class Qsparse(RuleTable):
@@ -702,16 +667,6 @@ class Qsparse(RuleTable):
     def checkpoint_vectors(self, n_replicas: int, n_groups: int) -> SavedVectors:
         """Count the saved vectors: one center per group, and one residual per replica. Local."""
         return [(1, n_groups), (1, n_replicas)]
-
-    def build(self, context: RuleContext) -> Rule:
-        """Create the Qsparse-local-SGD rule. Collective.
-
-        Raises:
-            ConfigError: the model is not float32.
-        """
-        from hpctrain.research.sync.qsparse import QsparseLocalSgdRule
-
-        return QsparseLocalSgdRule(self, context)
 
 
 class DiLoCo(Average):

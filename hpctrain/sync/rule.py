@@ -128,7 +128,7 @@ def rms_distance_over_replicas(
 
 
 class Rule(Protocol):
-    """Interface of a parameter synchronization method, as returned by `RuleTable.build`.
+    """Interface of a parameter synchronization method, as `builders/sync.py` creates it.
 
     At every step, in the phase given by `phase`, the training loop calls `observe` and then, if
     `due` returns True, `run_sync_round`. All replicas of the group agree on the steps at which they

@@ -10,20 +10,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from hpctrain.batch import Replay
 from hpctrain.batch.batch_size_controller import NextBatchSizeDecision
 from hpctrain.batch.budget_lr_schedule import LrDecaySegment, NodeHourBudgetLrSchedule
+from hpctrain.builders.batch import load_replayed_lr_decisions
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.config.run_config import Run
 from hpctrain.runs.node_hours import NodeHourMeter
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_node_hours, parse_node_hour_budget
-
-if TYPE_CHECKING:
-    from hpctrain.research.batch.replay_policy import RecordedBatchDecision
 
 
 class NodeHourBudget:
@@ -45,14 +41,8 @@ class NodeHourBudget:
         self._schedule = NodeHourBudgetLrSchedule(
             self.total_s, run.lr.decay_fraction, run.lr.final_fraction
         )
-        self._plan: list[RecordedBatchDecision] | None = None
+        self._plan = load_replayed_lr_decisions(run.batch)
         """The decisions of a recorded run that is being replayed; otherwise None."""
-        if isinstance(run.batch, Replay) and run.batch.replays:
-            from hpctrain.research.batch.replay_policy import load_recorded_batch_sizes
-
-            self._plan = [
-                line for line in load_recorded_batch_sizes(run.batch) if line.lr_height is not None
-            ]
 
     def update_lr_schedule(
         self, next_batch: NextBatchSizeDecision, clock: TrainingClock

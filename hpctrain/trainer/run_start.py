@@ -18,6 +18,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import store_secrets
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
+from hpctrain.data.required_files import find_required_files
 from hpctrain.errors import DataError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.runs import environment_info
@@ -105,7 +106,7 @@ def log_run_start(
     elif claimed_run:
         config = add_version_header(ctx.config_toml)
         setup = {"exchange": ctx.exchange.algorithm, "device": str(ctx.device)}
-        data_files = stat_data_files(resolved.data.find_data_files())
+        data_files = stat_data_files(find_required_files(resolved.data))
         all_facts = setup | facts | {"data": data_files, "launch": claimed_run.launch}
         description = environment_info.collect_environment_info(run_manager.topology, all_facts)
         store_secrets(claimed_run.folder.path, resolved)
@@ -140,7 +141,7 @@ def find_changed_data_files(run: Run, env_file: Path) -> list[str]:
     `env_file` is the env.json that the job wrote at its start.
     """
     try:
-        files = run.data.find_data_files()
+        files = find_required_files(run.data)
     except DataError:  # the files were removed after they were read, which does no harm
         return []
     return describe_changed_files(

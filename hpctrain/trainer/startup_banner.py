@@ -16,6 +16,7 @@ from hpctrain.config.topology_warnings import ineffective_comm_warnings, small_b
 from hpctrain.control.cpu_affinity import CpuAffinity
 from hpctrain.control.device_setup import describe_device, suggest_gpu_speedups
 from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.exchange.topk.momentum_warning import (
@@ -220,7 +221,7 @@ def _describe_data_location(run: Run) -> str:
     It is shown because the files are searched for in several folders.
     """
     try:
-        files = run.data.find_data_files().values()
+        files = find_required_files(run.data).values()
     except DataError:  # the files were removed after they were read, which does no harm
         return ""
     places = {os.path.normpath(path if len(files) == 1 else path.parent) for path in files}

@@ -16,6 +16,8 @@ from typing import Any
 
 import torch
 
+from hpctrain.builders.data import inspect_files, load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.config.launch_description import describe_configured_launch
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import is_run_complete, merge_with_saved_config
@@ -301,7 +303,7 @@ def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> D
             fields = run_on_local_rank_zero(comm, lambda: _read_trained_fields(checkpoint))
             source = source.for_model(run.model.kind, fields if checkpoint else None)
         source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
-        data: DataSets = source.with_inspected_files(comm).load(node, run.seed)
+        data = load_datasets(inspect_files(source, comm), node, run.seed)
         check_equal_sample_counts(data, comm)
     return data
 
@@ -337,10 +339,10 @@ def build_model(
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
     if checkpoint:
-        module = run.model.rebuild(data.spec)
+        module = build_module(run.model, data.spec, is_new_run=False)
         restore_modes(module, stored.get("evaluation", State()).counters)
     else:
-        module = run.model.build(data.spec)
+        module = build_module(run.model, data.spec)
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)

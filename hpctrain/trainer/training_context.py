@@ -15,17 +15,21 @@ from typing import Any
 import torch
 
 from hpctrain.batch.batch_size_controller import BatchController
+from hpctrain.builders.batch import build_epoch_diversity, build_exact_diversity, build_policy
+from hpctrain.builders.exchange import build_exchange_and_optimizer
+from hpctrain.builders.regularize import build_regularizer
+from hpctrain.builders.sync import (
+    build_sync_rules,
+    make_comparison_loss_fn,
+    split_off_comparison_samples,
+)
 from hpctrain.clock import TrainingClock
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import config_to_public_toml
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
-from hpctrain.control.build_sync_rules import (
-    build_sync_rules,
-    make_comparison_loss_fn,
-    split_off_comparison_samples,
-)
 from hpctrain.control.control_plane import ControlPlane
+from hpctrain.control.device_setup import check_same_gpu_model
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
 from hpctrain.data.fingerprint import fingerprint_data
@@ -50,7 +54,6 @@ from hpctrain.state import State, Stateful
 from hpctrain.sync.replica_average_for_eval import EvalWeightSwapper
 from hpctrain.sync.rule import RuleContext
 from hpctrain.trainer.batchnorm_sync import BatchNormSync
-from hpctrain.trainer.build_exchange import build_exchange_and_optimizer
 from hpctrain.trainer.loss_terms import TrainingTerms
 from hpctrain.trainer.node_hour_budget import NodeHourBudget
 from hpctrain.trainer.single_sample_check import SingleSampleCheck, list_batchnorm_layers
@@ -148,9 +151,7 @@ class TrainingContext:
         """The warnings about the model and its batches, which rank 0 logs at the start."""
         self.loss_terms = TrainingTerms(flat.module, self.device)
         self.control_plane = ControlPlane(comm, self.replicas, asynchronous=config.is_asynchronous)
-        seed = config.seed + self.replicas.replica_index
-        regularizers = [(r.label, r.build(flat, seed)) for r in config.regulariser]
-        self.regularizers = RegularizerChain(regularizers)
+        self.regularizers = self._build_regularizers()
         self.eval_weights = EvalWeightSwapper(flat, self.replicas, comm, self.collectives)
         self.eval_needs_two_samples = self.single_samples.fails_in_evaluation()
         """True if batch normalization forbids validation batches of a single sample."""
@@ -351,21 +352,31 @@ class TrainingContext:
         clock.asynchronous = sampler.asynchronous = config.is_asynchronous
         return clock, sampler
 
+    def _build_regularizers(self) -> RegularizerChain:
+        seed = self.config.seed + self.replicas.replica_index
+        regularizers = []
+        for section in self.config.regulariser:
+            if section.draws_on_device:
+                # A replica's ranks must draw equal random numbers, which depend on the GPU model.
+                check_same_gpu_model(self.replicas.replica_comm, self.device, section.kind)
+            regularizers.append((section.label, build_regularizer(section, self.flat, seed)))
+        return RegularizerChain(regularizers)
+
     def _build_batch_controller(self, train: Samples) -> BatchController:
         heartbeat = partial(self.send_watchdog_heartbeat, "measure")
-
-        def exact_diversity() -> float:
-            from hpctrain.research.noise.full_dataset_diversity import measure_diversity
-
-            return measure_diversity(self.flat, self.spec, train, self.comm, tell=heartbeat).b_s
-
+        batch = self.config.batch
+        exact_diversity = build_exact_diversity(
+            batch, self.flat, self.spec, train, self.comm, heartbeat
+        )
         return BatchController(
-            self.config.batch,
+            batch,
             self.config.lr,
+            build_policy(batch),
             ranks=self.comm.size,
             replicas=self.replicas.n_replicas,
             flat=self.flat,
             measurement=self.measurement,
+            epoch_diversity=build_epoch_diversity(batch, self.flat),
             exact_diversity=exact_diversity,
         )
 

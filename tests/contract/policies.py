@@ -8,6 +8,7 @@ import random
 from collections.abc import Iterator
 
 from hpctrain.batch import BatchTable, Decision, PolicyInputs
+from hpctrain.builders.batch import build_policy
 from hpctrain.noise.noise_scale_estimate import GroupSums
 from tests.support.batch_inputs import (
     make_inputs,
@@ -41,7 +42,7 @@ def random_observations() -> Iterator[PolicyInputs]:
 
 def decisions_are_valid_and_deterministic(config: BatchTable) -> None:
     """Every rank decides separately from the same inputs, so the decisions must be equal."""
-    policies = config.build(), config.build()
+    policies = build_policy(config), build_policy(config)
     for known in random_observations():
         decision, other = (policy.decide(known) for policy in policies)
         assert decision == other, "two ranks would take different batches"
@@ -54,7 +55,7 @@ def decisions_are_valid_and_deterministic(config: BatchTable) -> None:
 
 
 def restored_policy_makes_the_same_decisions(config: BatchTable) -> None:
-    uninterrupted, policy = config.build(), config.build()
+    uninterrupted, policy = build_policy(config), build_policy(config)
     for number, known in enumerate(random_observations()):
         if number % 10 == 5:
             policy = restore_policy(config, policy)

@@ -8,6 +8,7 @@ from functools import partial
 import torch
 from torch import nn
 
+from hpctrain.builders.regularize import build_regularizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import RegularizerTable
 from hpctrain.regularize.regularizers import Regularizer
@@ -54,7 +55,7 @@ def run_step(regularizer: Regularizer, flat: FlatModel, number: int) -> bytes:
 
 def ranks_of_a_replica_do_the_same(config: RegularizerTable) -> None:
     flats = make_flat(), make_flat()
-    ranks = [(config.build(flat, 7), flat) for flat in flats]
+    ranks = [(build_regularizer(config, flat, 7), flat) for flat in flats]
     for number in range(STEPS):
         first, second = (run_step(regularizer, flat, number) for regularizer, flat in ranks)
         assert first == second, "ranks with equal parameters, seed and step must add the same"
@@ -62,7 +63,7 @@ def ranks_of_a_replica_do_the_same(config: RegularizerTable) -> None:
 
 def restored_state_continues_bitwise(config: RegularizerTable) -> None:
     flat, later = make_flat(), make_flat()
-    regularizer, other = config.build(flat, 7), config.build(later, 7)
+    regularizer, other = build_regularizer(config, flat, 7), build_regularizer(config, later, 7)
     for number in range(STEPS):
         run_step(regularizer, flat, number)
     later.params_P.copy_(flat.params_P)

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer import OptimizerConfig, Sgd
@@ -79,7 +80,7 @@ class ExchangeRig:
         )
         scopes = RankGroupResolver(comm, row.groups) if row.groups else None
         context = ExchangeContext(self.flat, comm, reducers, row.optimiser, scopes=scopes)
-        self.exchange = row.config.build(context)
+        self.exchange = build_exchange(row.config, context)
         self.n = self.flat.n_params
         self.initial_P = self.params()
         self.output_P = np.zeros(self.n)

@@ -9,6 +9,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
+from hpctrain.builders.sync import build_rule
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
@@ -60,14 +62,14 @@ class Replica:
         dtype: torch.dtype = torch.float64,
     ) -> None:
         self.flat = make_model(dtype)
-        self._sgd = Sgd().build(self.flat)
+        self._sgd = build_optimizer(Sgd(), self.flat)
         running = []
         for number, (config, group_of) in enumerate(zip(rules, groups, strict=True)):
             alone = comm.split(comm.rank, 0)
             payload = FlatParameterPacker(self.flat, {}, alone, config.buffers)
             members = ReplicaGroup(comm, range(comm.size), group_of, payload.size)
             context = RuleContext(members, payload, gradient_norm=self.flat.grad_norm)
-            rule = config.build(context)
+            rule = build_rule(config, context)
             running.append(NamedSyncRule(f"{number}", rule, payload, config.counts_from_start))
         self.rules = RuleChain(running)
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from hpctrain.builders.data import load_datasets
 from hpctrain.data import Digits, Idx, Synthetic, Text
 from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.data.spec import DataSets, Samples
@@ -78,10 +79,10 @@ def test_all_ranks_together_hold_one_copy(
     shm = os.statvfs("/dev/shm")
     if shm.f_bavail * shm.f_frsize < 2 * SET_BYTES:
         pytest.skip("/dev/shm is too small for this test")
-    warm_up = make(WARM_UP_BYTES, rank_tmp_path, comm).load(comm.node(), 0)
+    warm_up = load_datasets(make(WARM_UP_BYTES, rank_tmp_path, comm), comm.node(), 0)
     read_all(warm_up.train)
     before = pss_of_all(comm)
-    data: DataSets = make(SET_BYTES, rank_tmp_path, comm).load(comm.node(), 0)
+    data: DataSets = load_datasets(make(SET_BYTES, rank_tmp_path, comm), comm.node(), 0)
     order = GlobalBatchSampler(len(data.train), 0, comm.rank, comm.size)
     order.next_batch_indices(64)
     read_all(data.train)
@@ -96,7 +97,7 @@ def test_all_ranks_together_hold_one_copy(
 @pytest.mark.ranks(1, 2, 3, 4)
 def test_every_rank_reads_what_the_first_one_wrote(comm: Communicator) -> None:
     for config in (Digits(), Synthetic(task="mlp")):
-        data = config.load(comm.node(), 0)
+        data = load_datasets(config, comm.node(), 0)
         for part in (data.train, data.test):
             inputs, targets = part.batch(np.arange(len(part)), 0)
             local = inputs.numpy().tobytes() + targets.numpy().tobytes()
@@ -121,7 +122,7 @@ def test_an_error_of_the_filling_rank_is_raised_on_all(
             labels.write_bytes(labels.read_bytes()[:-1] + b"\xff")
     comm.barrier()
     with pytest.raises(DataError) as caught:
-        Idx(root=str(rank_tmp_path)).load(comm.node(), 0)
+        load_datasets(Idx(root=str(rank_tmp_path)), comm.node(), 0)
     messages = comm.allgather_bytes(str(caught.value).encode())
     assert len(set(messages)) == 1
     expected = {"missing": "not found", "truncated": "truncated", "label": "label 255 of record 11"}

@@ -14,6 +14,7 @@ from contract import exchanges, topk
 from contract.rig import ExchangeCase
 from torch import nn
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange as running
@@ -99,7 +100,7 @@ def test_gpu_selections_may_arrive_in_any_order(algorithm, comm, monkeypatch):
     layers = [layer for _ in range(4) for layer in (nn.Linear(32, 32), nn.Tanh())]
     config = Topk(algorithm=algorithm, density=0.1, bucket_mib=0.001, warmup_steps=2, xi_every=3)
     flat = FlatModel(nn.Sequential(*layers), config.comes_last)
-    exchange = config.build(ExchangeContext(flat, comm, lambda *_: None, Sgd()))
+    exchange = build_exchange(config, ExchangeContext(flat, comm, lambda *_: None, Sgd()))
     for _ in range(9):
         flat.zero_grad()
         exchange.arm(0.1)
@@ -118,7 +119,7 @@ def test_a_bucket_that_horovod_has_summed_is_processed_during_backward(comm, mon
     model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(2)))
     flat = FlatModel(model, config.comes_last)
     make_reducer = partial(make_dense_reducer, device=flat.device, stall_check_s=None)
-    exchange = config.build(ExchangeContext(flat, comm, make_reducer, Sgd()))
+    exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer, Sgd()))
     begin_selection, has_begun, seen = exchange._begin_selection, Event(), []
 
     def begin_and_report(*arguments):

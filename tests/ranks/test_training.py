@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from torch import nn
 
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
@@ -22,7 +23,7 @@ from tests.support.needs import HOROVOD
 
 def jittery(spec: Spec, widths: list[int], dropout: float) -> nn.Module:
     """An MLP whose gradients become ready after random delays, different on every rank."""
-    module = Mlp(widths=widths, dropout=dropout).build(spec)
+    module = build_module(Mlp(widths=widths, dropout=dropout), spec)
     delays = random.Random(time.time_ns())
     for parameter in module.parameters():
         parameter.register_post_accumulate_grad_hook(lambda _: time.sleep(delays.random() * 0.003))

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
+from hpctrain.builders.batch import build_epoch_diversity, build_policy
 from tests.support.batch_inputs import make_noise
 
 RANKS = 4
@@ -36,6 +37,8 @@ def make_controller(
     } | overrides
     return BatchController(
         table,
+        policy=build_policy(table),
+        epoch_diversity=build_epoch_diversity(table, cast(Any, parts["flat"])),
         ranks=RANKS,
         measurement=cast(Any, measured or FakeNoiseMonitor()),
         **cast(Any, parts),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 
 from hpctrain.batch import PolicyInputs, StepTimes
+from hpctrain.builders.batch import build_policy
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 N = 10_000
@@ -28,7 +29,7 @@ def make_times(b_half, per_sample_s=1e-4):
 
 
 def restore_policy(table, policy):
-    again = table.build()
+    again = build_policy(table)
     again.load_state(policy.state())
     return again
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from hpctrain.builders.data import load_datasets
 from hpctrain.data.spec import DataSets
 from hpctrain.transport.threads import RankError, run_threads
 
@@ -18,7 +19,7 @@ CIFAR_RECORD_BYTES = 3073
 def load_on(size: int, config: Any, seed: int = 0) -> list[DataSets]:
     """Load a dataset on `size` ranks of one node and return each rank's result."""
     try:
-        return run_threads(size, lambda comm: config.load(comm.node(), seed))
+        return run_threads(size, lambda comm: load_datasets(config, comm.node(), seed))
     except RankError as error:
         raise (error.__cause__ or error) from None
 

@@ -9,6 +9,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from hpctrain.batch import BatchConfig, Decision, PolicyInputs
+from hpctrain.builders.batch import build_policy
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.state import State
@@ -55,7 +56,7 @@ def test_a_custom_policy_is_clamped_and_its_decisions_are_logged(tmp_path):
     result = {line["step"]: line["batch_global"] for line in steps}
     assert (result[20], result[21], result[41]) == (24, 48, 96)
     assert plan(tmp_path / "run")[-1]["reason"] == "it was time"
-    assert table("doubling", args={"every": 1}).build().decide(
+    assert build_policy(table("doubling", args={"every": 1})).decide(
         PolicyInputs(9, 0, 0.0, 10, 1)
     ) == Decision(100, reason="it was time")
 
@@ -93,4 +94,4 @@ def test_a_custom_policy_receives_its_inputs():
 )
 def test_invalid_custom_policies_are_rejected(name, keys, wrong):
     with pytest.raises(ConfigError, match=wrong):
-        table(name, **keys).build()
+        build_policy(table(name, **keys))

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
@@ -201,7 +202,7 @@ def test_per_sample_gradients_count_both_parts():
 
 def test_gradient_noise_in_adams_metric_counts_both_parts():
     flat = FlatModel(Mixed(), allows_complex=True)
-    optimizer = configure(TORCH_ADAM).run.optimiser.build(flat)
+    optimizer = build_optimizer(configure(TORCH_ADAM).run.optimiser, flat)
     loss_of(flat.module).backward()
     optimizer.step(0.0)
     flat.zero_grad()

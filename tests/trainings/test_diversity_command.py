@@ -15,6 +15,7 @@ import pytest
 import torch
 from rich.console import Console
 
+from hpctrain.builders.models import build_module
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
@@ -102,7 +103,7 @@ def logistic_problem(n: int = 60, d: int = 5) -> tuple[FlatModel, Spec, Rows]:
     rng = np.random.default_rng(0)
     rows = Rows(rng.standard_normal((n, d)).astype(np.float32), rng.integers(0, 2, n))
     spec = Spec("classification", (d,), "float32", 2)
-    return FlatModel(Logistic(bias=False).build(spec).double()), spec, rows
+    return FlatModel(build_module(Logistic(bias=False), spec).double()), spec, rows
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3])

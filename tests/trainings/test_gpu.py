@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from hpctrain import attach, reconcile
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.config.toml_read import tomllib
 from hpctrain.data.config import Source
@@ -26,7 +27,7 @@ from hpctrain.optimizer import muon
 from hpctrain.optimizer.sgd import SgdOptimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, DiLoCo
-from hpctrain.trainer import build_exchange, trainer_builder
+from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import gpu_assignment, threads
@@ -164,7 +165,7 @@ def test_the_full_example_sums_by_nccl_in_place_of_horovod(tmp_path, monkeypatch
     tree["train"] = {"samples": 384, "device": "cuda", "share_gpus": True}
     tree["exchange"]["dense_below"] = 20
     loaded, options = load_config_from_dict(tree), TrainCommandOptions(out=tmp_path / "run")
-    monkeypatch.delattr(build_exchange, "register_horovod_process_sets")
+    monkeypatch.delattr("hpctrain.builders.exchange.register_horovod_process_sets")
 
     def rank_program(comm):
         return run_training(ProcessGroupInfo(comm), loaded, options).complete
@@ -407,7 +408,7 @@ def test_host_syncs_per_step_stay_within_their_limit(tables, max_waits, tmp_path
 
 def late(spec: Spec, seconds: float) -> nn.Module:
     """An MLP whose passes take so long on the GPU, behind the host's back."""
-    module = Mlp(widths=[8]).build(spec)
+    module = build_module(Mlp(widths=[8]), spec)
     module.register_forward_pre_hook(lambda *_: GPU[0].queue(seconds))
     return module
 
@@ -447,7 +448,7 @@ def test_gpu_time_is_split_into_compute_and_exchange(tmp_path, monkeypatch):
 
 def breaks(spec: Spec, after: int) -> nn.Module:
     """An MLP whose gradient is NaN from a step on, with a finite loss."""
-    module = Mlp(widths=[8]).build(spec)
+    module = build_module(Mlp(widths=[8]), spec)
     calls = []
 
     def spoil(module, inputs, output):

@@ -17,6 +17,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
+from hpctrain.builders.data import load_datasets
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config
 from hpctrain.control.rng_state import RngState
 from hpctrain.data.loading.loader import PrefetchingLoader
@@ -41,9 +43,11 @@ class Workload:
         self.run = load_config(args.config).run
         self._args, self._rank, self._size = args, rank, size
         torch.set_num_threads(int(os.environ.get("OMP_NUM_THREADS", "1")))
-        self._data = run_threads(1, lambda comm: self.run.data.load(comm, self.run.seed))[0]
+        self._data = run_threads(1, lambda comm: load_datasets(self.run.data, comm, self.run.seed))[
+            0
+        ]
         RngState(self.run.seed, rank).seed_for_model_init()
-        self.model = self.run.model.build(self._data.spec)
+        self.model = build_module(self.run.model, self._data.spec)
         self._samples_before_step = 0
         self._batch_global = 0
         self._training_s = 0.0

@@ -8,6 +8,7 @@ from unittest.mock import patch
 import torch
 
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import DenseExchange
@@ -32,7 +33,7 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
         count_on_meta_gpu(comm) as counter,
         patch.multiple(int4_fused, launch=counter.record, find_kernel_problem=lambda _: ""),
     ):
-        exchange = config.build(ExchangeContext(flat, comm, make_reducer))
+        exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
         assert isinstance(exchange, DenseExchange)
         for _ in range(2):  # the first step allocates
             counter.reset()

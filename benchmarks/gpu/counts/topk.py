@@ -12,6 +12,7 @@ import torch
 
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
@@ -38,7 +39,7 @@ def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCoun
         count_on_meta_gpu(comm) as counter,
         patch.object(sparse_collective, "seal_messages", _seal_empty_messages),
     ):
-        exchange = config.build(ExchangeContext(flat, comm, make_reducer))
+        exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
         by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}
         moments = {i: FirstMoment(torch.empty_like(g), 0.9) for i, g in by_position.items()}
         exchange.enable_adam_rule(moments)

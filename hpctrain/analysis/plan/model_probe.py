@@ -13,6 +13,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from hpctrain.analysis.plan.forecast import CPU_FLOPS, GPU_FLOPS
 from hpctrain.analysis.plan.inputs import Inputs
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import HpctrainError, UsageError
@@ -51,7 +52,7 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
             if inputs.values.keys() >= {"parameters", "step_s"}:
                 return
             with torch.device("meta"):
-                module = run.model.build(data.spec)
+                module = build_module(run.model, data.spec)
             size = sum(2 * p.numel() if p.is_complex() else p.numel() for p in module.parameters())
             inputs.offer("counted", parameters=size)
             if "step_s" not in inputs.values and (has_gpus or size > _MAX_TIMED_PARAMETERS):

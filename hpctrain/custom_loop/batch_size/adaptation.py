@@ -12,6 +12,7 @@ from torch import Tensor
 from hpctrain.batch import BatchTable, Decision, Diversity
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
+from hpctrain.builders.batch import build_policy
 from hpctrain.clock import UNBOUNDED_SAMPLES, TrainingClock
 from hpctrain.custom_loop.batch_size.accumulation import GradientAccumulator
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions, fit_policy_to_loader
@@ -149,6 +150,7 @@ class AdaptiveBatchSize(DiversityMeasurement):
         return BatchController(
             policy,
             self._lr,
+            build_policy(policy),
             ranks=self._loop.comm.size,
             replicas=self._n_replicas,
             measurement=self._monitor,

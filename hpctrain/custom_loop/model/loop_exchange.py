@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
@@ -279,7 +280,9 @@ class LoopExchange:
                 node_defaults=self._node_defaults,
             )
             self._bucket_sizing = context.bucket_sizing
-            self.exchange: Exchange = adopt_exchange(self._effective_config.build(context))
+            self.exchange: Exchange = adopt_exchange(
+                build_exchange(self._effective_config, context)
+            )
         self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))

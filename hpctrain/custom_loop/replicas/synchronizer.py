@@ -14,9 +14,9 @@ from functools import partial
 import torch
 from torch.optim import Optimizer
 
+from hpctrain.builders.sync import build_sync_rules
 from hpctrain.compress.numba_fallback import warn_on_numba_fallback
 from hpctrain.config.topology_warnings import sync_scaling_warnings
-from hpctrain.control.build_sync_rules import build_sync_rules
 from hpctrain.custom_loop.core import multi_optimizer
 from hpctrain.custom_loop.core.collectives import allreduce_tensor
 from hpctrain.custom_loop.core.method_arguments import NORM_WITH_SCALER

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -282,11 +283,12 @@ def _looks_channels_last(shape: tuple[int, ...]) -> bool:
 
 def load_arrays(config: ArrayFiles, inspection: Mapping[str, Any], seed: int) -> DataSets:
     """Open the inspected arrays on this rank, and start its data-loading processes."""
-    factory, arguments = config.get_dataset_factory()
-    train, test = factory(*arguments)
+    names = (config.inputs, config.targets, config.test_inputs, config.test_targets)
+    factory = partial(open_array_datasets, config.root, *names, inspection["reading"])
+    train, test = factory()
     rows = _split_pairs(config, train, test)[:2]
     spec = TypeAdapter(Spec).validate_python(inspection["spec"])
-    data = wrap_datasets(config, train, test, rows, spec, inspection["hint"], seed)
+    data = wrap_datasets(config, factory, train, test, rows, spec, inspection["hint"], seed)
     data.windows = [*data.windows, train.files]
     data.warnings = inspection["warnings"]
     data.fields = inspection["fields"]

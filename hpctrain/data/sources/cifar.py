@@ -14,6 +14,7 @@ from typing import IO, TYPE_CHECKING, Any, cast
 import numpy as np
 
 from hpctrain.data.file_io import DataSearchPath, DecompressingReader
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
@@ -48,7 +49,7 @@ def _plan_cifar_arrays(config: CifarBinary) -> ArrayLoadPlan:
     Returns them with a function that reads the files into the allocated arrays.
     """
     base.check_image_config(config, *_SHAPE)
-    path = config.find_data_files()["path"]
+    path = find_required_files(config)["path"]
     n_stored = config.train_files * config.records_per_file
     n_train = base.cap_sample_count(n_stored, config.limit_train)
     n_test = base.cap_sample_count(config.records_per_file, config.limit_test)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -34,7 +35,7 @@ from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
-    from hpctrain.data.config import ItemSource
+    from hpctrain.data.config import CustomData, ItemSource
 
 _FACTORY_SEED = 0
 """Seed of the global RNGs while the user's function builds the dataset, so that a random split is
@@ -46,7 +47,7 @@ _MAX_LABEL_SCAN = 10_000
 """Size of the largest dataset that is read in full at start-up to count its classes."""
 
 
-def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> DataSets:
+def load_custom_dataset(config: CustomData, node: Communicator, seed: int) -> DataSets:
     """Create the user's PyTorch datasets on this rank and start the data-loading processes.
 
     The task, the input shape and the number of classes are inferred from the data.
@@ -56,17 +57,22 @@ def load_custom_dataset(config: ItemSource, node: Communicator, seed: int) -> Da
             returned is no dataset.
         DataError: items make no batch.
     """
-    factory, arguments = config.get_dataset_factory()
+    in_pairs = config.is_for_built_in_model and config.collate is None and config.task != "own"
+    factory = partial(
+        call_dataset_function, config.kind, config.args, config.inputs, config.targets, in_pairs
+    )
     with temporary_seed(_FACTORY_SEED):
         with record_generator_seeds() as seeds:
-            train, test = factory(*arguments)
+            train, test = factory()
         spec, hint = infer_spec(config, train)
-    data = wrap_datasets(config, train, test, split_rows(config, train, test), spec, hint, seed)
+    rows = split_rows(config, train, test)
+    data = wrap_datasets(config, factory, train, test, rows, spec, hint, seed)
     return replace(data, is_unseeded=any(given is None for given in seeds))
 
 
 def wrap_datasets(
     config: ItemSource,
+    factory: Callable[[], tuple[Any, Any]],
     train: Any,
     test: Any,
     rows: tuple[Rows, Rows],
@@ -76,13 +82,15 @@ def wrap_datasets(
 ) -> DataSets:
     """Make map-style datasets readable in batches, and start the data-loading processes.
 
-    `rows` comes from `split_rows`, and `spec` and `hint` come from `infer_spec`.
+    `factory` has created `train` and `test`. It must be picklable, because each process calls it
+    to open its own copy. `rows` comes from `split_rows`, and `spec` and `hint` come from
+    `infer_spec`.
     """
     is_opaque = spec.form == OPAQUE_FORM
     reader = _make_batch_collator(config.kind, config.collate, is_opaque)
     workers = None
     if config.workers:
-        args = (config.kind, *config.get_dataset_factory(), config.collate, is_opaque)
+        args = (config.kind, factory, config.collate, is_opaque)
         workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
     held_out = train if test is None else test
     splits = [
@@ -337,14 +345,13 @@ def _make_batch_collator(kind: str, collate: str | None, is_opaque: bool = False
 
 def _make_worker_reader(
     kind: str,
-    make: Callable[..., tuple[Any, Any]],
-    arguments: tuple[Any, ...],
+    make: Callable[[], tuple[Any, Any]],
     collate: str | None,
     is_opaque: bool,
 ) -> BatchReader:
     """Recreate the datasets in a data-loading process, and return a function that reads batches."""
     with temporary_seed(_FACTORY_SEED):
-        train, test = make(*arguments)
+        train, test = make()
     splits = (train, train if test is None else test)
     reader = _make_batch_collator(kind, collate, is_opaque)
     return lambda split, rows, epoch: reader.read_batch(splits[split], rows)

@@ -20,6 +20,7 @@ from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.data.non_iid_partition import train_test_split
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.sources.base import cap_sample_count, check_image_config
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
@@ -162,7 +163,7 @@ def make_hf_image_processor(config: ImageFolder) -> Any:
 
 
 def _test_folder_is_train_folder(config: ImageFolder) -> bool:
-    folders = config.find_data_files()
+    folders = find_required_files(config)
     return folders["train"].resolve() == folders["test"].resolve()
 
 
@@ -181,7 +182,7 @@ class _FolderScan:
 
 def _scan_class_folders(config: ImageFolder) -> _FolderScan:
     """Scan the training and validation folders for classes and image files."""
-    folders = config.find_data_files()
+    folders = find_required_files(config)
     folder = folders["train"]
     train, warnings = _list_images(folder, config.every_folder)
     classes = list(train)

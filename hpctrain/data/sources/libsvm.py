@@ -17,6 +17,7 @@ import torch
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.non_iid_partition import train_test_split
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import (
     ArrayLoadPlan,
     available_memory_bytes,
@@ -178,7 +179,7 @@ def _plan_libsvm_arrays(config: Libsvm) -> ArrayLoadPlan:
 
 
 def _read_train_or_test_file(config: Libsvm, key: str) -> LibsvmFile:
-    path = config.find_data_files()[key]
+    path = find_required_files(config)[key]
     return parse_libsvm_file(path, first_index=config.first_index, n_features=config.n_features)
 
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.data.file_io import DecompressingReader, is_compressed
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import base
 from hpctrain.data.spec import DataSets
@@ -44,7 +45,7 @@ def _plan_idx_arrays(config: Idx) -> ArrayLoadPlan:
 
     Returns them with a function that reads the images and labels into the allocated arrays.
     """
-    paths = config.find_data_files()
+    paths = find_required_files(config)
     shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     counts: dict[str, int] = {}
     image_shapes: dict[str, tuple[int, ...]] = {}

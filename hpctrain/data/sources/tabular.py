@@ -15,6 +15,7 @@ from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.file_io import DecompressingReader
 from hpctrain.data.label_type_detection import diagnose_regression_targets, looks_like_id
 from hpctrain.data.non_iid_partition import train_test_split
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
@@ -103,7 +104,7 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
     """
     import pandas
 
-    files = config.find_data_files()
+    files = find_required_files(config)
     config = _normalize_column_names(config)
     frames = {
         key: next(iter_table_chunks(file, config.options, config.words, rows), pandas.DataFrame())
@@ -128,7 +129,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files = config.find_data_files()
+    files = find_required_files(config)
     config = _normalize_column_names(config)
     path = files["train"]
     frames = {key: _read_dataframe(file, config) for key, file in files.items()}

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from hpctrain.data.file_io import DataSearchPath, DecompressingReader, is_compressed, strip_bom
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources.text_corpus import CharVocabulary, ChunkedTextCorpus, TokenWindowDataset
 from hpctrain.data.sources.token_id_file import MappedTokenFile, looks_like_token_ids
@@ -59,7 +60,7 @@ def load_text_dataset(config: Text, node: Communicator, seed: int) -> DataSets:
 
 def _load_token_ids(config: Text, node: Communicator, seed: int) -> DataSets:
     """Open the files of token ids that rank 0 has inspected. Collective over the node."""
-    inspection = config.get_inspection(node)
+    inspection = config.inspection
     n_tokens = inspection["n_tokens"]
     texts = {}
     for key, shards in inspection["shards"].items():
@@ -88,7 +89,7 @@ def _plan_token_arrays(config: Text) -> ArrayLoadPlan:
 
     Returns the shapes of the token arrays to allocate, and a function that fills them.
     """
-    paths = config.find_data_files()
+    paths = find_required_files(config)
     tokenizer = load_tokenizer(config.tokenizer) if config.tokenizer else None
     train = _open_text_file(config, paths["train"], tokenizer)
     test = _open_text_file(config, paths["test"], tokenizer) if config.test else None

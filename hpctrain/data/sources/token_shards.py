@@ -12,6 +12,7 @@ import numpy as np
 
 from hpctrain.data.file_io import check_memmap_not_truncated
 from hpctrain.data.file_patterns import base_folder, list_matches
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.sources.token_id_file import MappedTokenFile, open_token_id_file
 from hpctrain.data.sources.tokenizer import load_tokenizer, vocabulary_size
 from hpctrain.errors import DataError
@@ -38,7 +39,7 @@ def inspect_token_shards(config: Text) -> dict[str, Any]:
         assert config.tokenizer is not None
         n_tokens = vocabulary_size(load_tokenizer(config.tokenizer))
     shards: dict[str, list[Any]] = {}
-    for key, pattern in config.find_data_files().items():
+    for key, pattern in find_required_files(config).items():
         folder = base_folder(pattern)
         shards[key] = []
         for index, name in enumerate(list_matches(pattern)):

@@ -18,19 +18,10 @@ from torch import Tensor
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.state import shard_bounds
-from hpctrain.transport.communicator import Communicator, GpuReducer
+from hpctrain.transport.communicator import GpuReducer
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
-
-
-def find_summing_nodes(config: TopkSettings, comm: Communicator) -> list[tuple[int, ...]]:
-    """Return the ranks of each node, or [] if no node sums its gradients over NCCL. Local."""
-    topology = comm.topology
-    has_one_rank_per_node = topology.n_nodes == comm.size
-    if not config.hierarchy or config.dense_backend != "auto" or has_one_rank_per_node:
-        return []
-    return [topology.ranks_on_node(node) for node in range(topology.n_nodes)]
 
 
 def make_gpu_dense_sums(
@@ -41,7 +32,7 @@ def make_gpu_dense_sums(
         return None
     reducer = context.make_reducer("auto", "native", [bucket.name for bucket in buckets])
     if reducer and reducer.name == "nccl":
-        nodes = find_summing_nodes(config, context.comm)
+        nodes = config.nccl_groups(context.comm)
         return GpuDenseSums(cast("GpuReducer", reducer), nodes, context, buckets)
     if reducer:
         reducer.close()
@@ -55,7 +46,7 @@ class GpuDenseSums:
 
     Args:
         reducer: The NCCL reducer of all ranks.
-        nodes: The result of `find_summing_nodes`.
+        nodes: The result of `TopkSettings.nccl_groups`.
         context: The model and its ranks.
         buckets: The buckets, for which NCCL's connections are opened before training.
     """

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 import statistics
 import time
-from collections.abc import Generator, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Generator, Mapping, Sequence
+from typing import Protocol
 
 import numpy as np
 
 from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
 from hpctrain.exchange.buckets import GradientBucket
+from hpctrain.exchange.config import Auto, TopkSettings
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShards
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import AsyncOpHandle
 
-if TYPE_CHECKING:
-    from hpctrain.exchange.config import TopkSettings
-    from hpctrain.research.exchange.density_tuner import DensityTuner
-
 _MAX_SAMPLES = 1 << 16
 """About how many elements of a large shard the density tuner looks at."""
 _TIMED_STEPS = 5
 """Number of steps that measure the compute time, before tuning for seconds begins."""
+
+
+class CountTuner(Protocol):
+    """The tuner of [exchange.tune]."""
+
+    def propose_topk_count(self, sample_magnitudes: np.ndarray, n: int) -> int:
+        """Return how many of n elements to send, given a sample of their magnitudes. Local."""
+
+
+TunerFactory = Callable[[TopkSettings, GradientShards, float], CountTuner]
+"""Creates the tuner, given a step's seconds of computation. Collective if the cost is "seconds"."""
 
 
 class SparseOrDenseSelector:
@@ -36,19 +44,27 @@ class SparseOrDenseSelector:
     Args:
         config: The [exchange] section.
         shards: The gradient shards, whose k this object sets.
+        build_tuner: Required with `config.tune`.
     """
 
-    def __init__(self, config: TopkSettings, shards: GradientShards) -> None:
+    def __init__(
+        self, config: TopkSettings, shards: GradientShards, build_tuner: TunerFactory | None
+    ) -> None:
         self._shards = shards
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
         self._is_quantized_step = False
-        self.counts = TopkCountScheduler(shards)
+        self.counts = TopkCountScheduler(shards, build_tuner)
         self._fallback: DenseAllreduceFallback | None = None
         """With kind = "auto", finds the buckets for which a dense all-reduce is faster."""
-        if not all(self._always_dense):
-            self._fallback = config.make_switch(len(self._always_dense), shards.senders.world_comm)
+        if isinstance(config, Auto) and not all(self._always_dense):
+            self._fallback = DenseAllreduceFallback(
+                config.hysteresis,
+                config.retry_share,
+                len(self._always_dense),
+                shards.senders.world_comm,
+            )
         self._warmup_steps = config.dense_steps or config.warmup_steps
         self._step = 0
         self._step_start = time.perf_counter()
@@ -151,13 +167,15 @@ class TopkCountScheduler:
 
     Args:
         shards: All gradient shards, with their settings.
+        build_tuner: Required if the settings have `tune`.
     """
 
-    def __init__(self, shards: GradientShards) -> None:
+    def __init__(self, shards: GradientShards, build_tuner: TunerFactory | None) -> None:
         self._shards = shards
+        self._build_tuner = build_tuner
         self._warmup = shards.warmup
         self._compute_s: list[float] = []
-        self._tuner: DensityTuner | None = None
+        self._tuner: CountTuner | None = None
         # A cost in seconds needs timed steps, so `adopt_proposed_counts` builds that tuner later.
         tune = shards.config.tune
         if tune is not None and tune.cost != "seconds":
@@ -263,11 +281,10 @@ class TopkCountScheduler:
                 shard.set_topk_count(min(int(count), shard.layout.max_k))
         self._is_tuned = True
 
-    def _build_density_tuner(self, compute_s: float) -> DensityTuner:
+    def _build_density_tuner(self, compute_s: float) -> CountTuner:
         """Create the object that tunes the fraction of gradient elements that top-k sends.
 
         Collective if the configured cost is "seconds", because the network is then measured.
         """
-        from hpctrain.research.exchange.density_tuner import build_density_tuner
-
-        return build_density_tuner(self._config, self._shards, compute_s)
+        assert self._build_tuner is not None
+        return self._build_tuner(self._config, self._shards, compute_s)

@@ -55,7 +55,7 @@ from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, ShardStep
-from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector
+from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector, TunerFactory
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.exchange.topk.weight_shift import WeightShift
 from hpctrain.optimizer import AdamW
@@ -82,6 +82,7 @@ class TopkExchange(Exchange):
     Args:
         config: The [exchange] section.
         context: The model, the ranks and the optimizer settings.
+        build_tuner: Required with `config.tune`.
 
     Raises:
         ConfigError: the model is not float32.
@@ -89,7 +90,12 @@ class TopkExchange(Exchange):
 
     always_has_residual = True
 
-    def __init__(self, config: TopkSettings, context: ExchangeContext) -> None:
+    def __init__(
+        self,
+        config: TopkSettings,
+        context: ExchangeContext,
+        build_tuner: TunerFactory | None = None,
+    ) -> None:
         self._requested_backend = config.dense_backend
         config = config.for_device(on_cpu=context.on_host)
         flat = context.flat
@@ -121,7 +127,7 @@ class TopkExchange(Exchange):
             self._shards = CpuShards(*arguments)
         else:
             self._shards = GpuShards(*arguments, self._gpu_sums)
-        self._policy = SparseOrDenseSelector(config, self._shards)
+        self._policy = SparseOrDenseSelector(config, self._shards, build_tuner)
         shards = chain.from_iterable(self._shards.by_bucket)
         self.selects = any(shard.sparse for shard in shards)
         """False if every step is dense, as on a single node."""

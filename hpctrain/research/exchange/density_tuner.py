@@ -18,15 +18,17 @@ from numpy.typing import NDArray
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange.topk.gradient_shards import GradientShards, MessageSizes
 from hpctrain.research.exchange.density_cost_model import (
+    BitsCostModel,
     Compressor,
     MessageCostModel,
+    PacketCostModel,
     StepTimeCostModel,
     best_topk_count,
 )
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
-    from hpctrain.exchange.config import TopkSettings
+    from hpctrain.exchange.config import TopkSettings, Tuned
 
 _PROBE_REPEATS = 5
 _PROBE_BYTES = 1 << 17
@@ -39,7 +41,7 @@ class DensityTuner:
     It weighs the loss decrease that this rank's gradient promises against the cost of sending.
 
     Args:
-        cost: The cost model, from `Tuned.build_cost_model`.
+        cost: The cost model, from `build_cost_model`.
         lowest: Minimum density.
         highest: Maximum density.
         compressor: The compression scheme of the sent values.
@@ -101,8 +103,24 @@ def build_density_tuner(
         compressor = "top"
         value_bits = coding.value_bits
     index_bits = round(8 * coding.index_bytes)
-    cost = tune.build_cost_model(step_time)
+    cost = build_cost_model(tune, step_time)
     return DensityTuner(cost, tune.lowest, tune.highest, compressor, index_bits, value_bits)
+
+
+def build_cost_model(tune: Tuned, seconds: StepTimeCostModel) -> MessageCostModel:
+    """Return the model of a message's cost that is used to tune the top-k density. Local.
+
+    The key `cost` selects bits, packets, or the measured time model passed as `seconds`.
+    """
+    header_bits = 8.0 * tune.header_bytes
+    if tune.cost == "bits":
+        return BitsCostModel(c1=1.0, c0=header_bits)
+    if tune.cost == "packets":
+        packet_bits = 8 * tune.packet_bytes
+        return PacketCostModel(
+            c1=packet_bits + header_bits, c0=header_bits, packet_bits=packet_bits
+        )
+    return seconds
 
 
 def measure_network_cost_model(

@@ -6,7 +6,6 @@ Triton is imported at the first launch, so nothing else in hpctrain needs it.
 from __future__ import annotations
 
 import importlib
-import logging
 import math
 
 import torch
@@ -14,10 +13,8 @@ from torch import Tensor
 
 from hpctrain.compress.int4.device_codec import DeviceCodec, Int4DeviceCodec
 from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
-from hpctrain.errors import warn_user
+from hpctrain.exchange.int4_allreduce import warn_of_unused_kernels
 from hpctrain.transport.communicator import Communicator
-
-log = logging.getLogger(__name__)
 
 CHUNKS_PER_PROGRAM = 4
 COMPILER_OPTIONS = {"num_warps": 1, "enable_fp_fusion": False}
@@ -81,17 +78,6 @@ def choose_fused_or_torch(comm: Communicator, device: torch.device) -> DeviceCod
     where = f"{len(failed)} of {comm.size} ranks, first on {comm.topology.hosts[failed[0]]}"
     warn_of_unused_kernels(comm, f"the kernels failed on {where} ({problems[failed[0]]})")
     return Int4DeviceCodec(device)
-
-
-def warn_of_unused_kernels(comm: Communicator, reason: str) -> None:
-    """Say on rank 0 that the requested Triton kernels are not used, and why. Local."""
-    if comm.rank == 0:
-        text = (
-            f'warning: exchange.gpu_kernel = "triton" is not used, because {reason}. All ranks '
-            'continue as with gpu_kernel = "torch"'
-        )
-        warn_user(text)
-        log.info("%s", text)
 
 
 def find_kernel_problem(device: torch.device) -> str:

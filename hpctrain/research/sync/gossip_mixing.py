@@ -18,7 +18,6 @@ exponential graphs); topologies as in Zhu et al. 2023, arXiv 2306.02913, whose g
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -56,27 +55,6 @@ def build_mixing_matrix(graph: Graph, size: int, step: int = 0) -> np.ndarray:
     linked |= linked.T
     np.fill_diagonal(linked, val=False)
     return _metropolis_mixing_matrix(linked)
-
-
-def check_mixing_matrix(rows: Sequence[Sequence[float]] | np.ndarray) -> None:
-    """Check that a mixing matrix is doubly stochastic, so that it preserves the mean.
-
-    Raises:
-        ValueError: not square, a negative entry, or a row or column that does not sum to 1.
-    """
-    matrix = np.array(rows)
-    if matrix.ndim != 2 or matrix.shape[0] != matrix.shape[1]:
-        raise ValueError(f"a mixing matrix must be square; got shape {matrix.shape}")
-    if (matrix < 0).any():
-        i, j = np.argwhere(matrix < 0)[0]
-        raise ValueError(f"entry [{i}, {j}] = {matrix[i, j]:g} of the mixing matrix is negative")
-    for name, sums in (("row", matrix.sum(1)), ("column", matrix.sum(0))):
-        wrong = np.flatnonzero(np.abs(sums - 1.0) > 1e-6)
-        if wrong.size:
-            raise ValueError(
-                f"{name} {wrong[0]} of the mixing matrix sums to {sums[wrong[0]]:g}; rows and "
-                "columns must sum to 1, or the mean of the replicas would move"
-            )
 
 
 def _circulant_mixing_matrix(size: int, hops: list[int]) -> np.ndarray:

@@ -20,6 +20,7 @@ from hpctrain.batch import (
 )
 from hpctrain.batch.batch_size_controller import BatchController
 from hpctrain.batch.lr_schedule import LrConfig
+from hpctrain.builders.batch import build_exact_diversity
 from hpctrain.clock import TrainingClock
 from hpctrain.errors import ConfigError
 from hpctrain.params.flat import FlatModel
@@ -40,7 +41,7 @@ def constant_controller(batch: int) -> BatchController:
 def test_the_oracle_estimator_refuses_batch_normalization_at_the_start():
     table = DiveBatch(batch_max=256, estimator="oracle")
     with pytest.raises(ConfigError, match="batch normalization"):
-        make_controller(table, flat=FlatModel(nn.BatchNorm1d(2)))
+        build_exact_diversity(table, FlatModel(nn.BatchNorm1d(2)), None, None, None, print)
 
 
 def test_all_ranks_decide_by_the_measurements_of_rank_0():

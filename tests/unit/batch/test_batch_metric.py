@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from hpctrain.batch import Fixed, Goodput, Replay
+from hpctrain.builders.batch import build_policy
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 
@@ -54,7 +55,9 @@ def test_the_policy_repr_that_checkpoints_hash_is_unchanged_since_earlier_releas
 @pytest.mark.parametrize("before", ["euclidean", "optimizer"])
 @pytest.mark.parametrize("after", ["euclidean", "optimizer"])
 def test_goodput_does_not_compare_noise_scales_of_two_metrics(before, after):
-    first, again = (Goodput(batch_max=512, metric=metric).build() for metric in (before, after))
+    first, again = (
+        build_policy(Goodput(batch_max=512, metric=metric)) for metric in (before, after)
+    )
     first.guard.rollback.record_batch_size_change(128, 256, 1000.0, 5000)
     again.load_state(first.state())
     assert again.guard.rollback.noise_scale_dropped(100.0) == (before == after)

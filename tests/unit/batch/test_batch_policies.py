@@ -22,6 +22,7 @@ from hpctrain.batch import (
     Goodput,
     NormTest,
 )
+from hpctrain.builders.batch import build_policy
 from hpctrain.errors import ConfigError
 from hpctrain.noise.noise_scale_estimate import GroupSums, NoiseEstimate
 from tests.support.batch_inputs import (
@@ -105,8 +106,8 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
     table, bounds, sequence
 ):
     config = table(**bounds)
-    decisions = list(run_policy(config.build(), sequence))
-    again = config.build()
+    decisions = list(run_policy(build_policy(config), sequence))
+    again = build_policy(config)
     for decision, other in zip(decisions, run_policy(again, sequence), strict=True):
         assert decision == other
         assert bounds["batch_min"] <= decision.batch_global <= bounds["batch_max"]
@@ -121,8 +122,8 @@ def test_bounds_hold_for_any_sequence_and_equal_input_gives_equal_decisions(
 @given(bounds=BOUNDS, sequence=SEQUENCE, cut=st.integers(0, 25))
 def test_a_restored_policy_decides_as_if_never_stopped(table, bounds, sequence, cut):
     config = table(**bounds)
-    uninterrupted = list(run_policy(config.build(), sequence))
-    policy, step, samples = config.build(), 0, 0
+    uninterrupted = list(run_policy(build_policy(config), sequence))
+    policy, step, samples = build_policy(config), 0, 0
     for index, (steps, measured, line, latest, diversity) in enumerate(sequence):
         if index == cut:
             policy = restore_policy(config, policy)
@@ -132,9 +133,9 @@ def test_a_restored_policy_decides_as_if_never_stopped(table, bounds, sequence, 
 
 
 def test_a_restored_policy_stays_within_lower_bounds():
-    policy = wide().build()
+    policy = build_policy(wide())
     policy.batch_size = 4096
-    narrow = Goodput(batch_global=96, batch_max=400).build()
+    narrow = build_policy(Goodput(batch_global=96, batch_max=400))
     narrow.load_state(policy.state())
     assert narrow.batch_size == 384
 
@@ -143,7 +144,7 @@ def test_a_restored_policy_stays_within_lower_bounds():
 
 
 def test_fixed_batch_never_changes():
-    policy = Fixed(batch_global=96, micro_batch=16).build()
+    policy = build_policy(Fixed(batch_global=96, micro_batch=16))
     decisions = {
         policy.decide(make_inputs(s, noise=make_noise(9000))).batch_global for s in (0, 95, 10**9)
     }
@@ -159,7 +160,7 @@ def test_fixed_batch_never_changes():
 
 def test_adabatch_doubles_every_twenty_epochs_up_to_batch_max():
     table = AdaBatch(batch_global=128, batch_max=600)
-    policy = table.build()
+    policy = build_policy(table)
     decisions = [policy.decide(make_inputs(0, samples=epoch * N)) for epoch in range(100)]
     assert [d.batch_global for d in decisions[::20]] == [128, 256, 512, 600, 600]
     assert [d.gain for d in decisions[::20]] == pytest.approx(
@@ -172,7 +173,7 @@ def test_adabatch_doubles_every_twenty_epochs_up_to_batch_max():
 
 
 def test_adabatch_accepts_fractional_epochs_and_other_growth_factors():
-    policy = AdaBatch(batch_global=10, batch_max=10**6, factor=5.0, every_epochs=0.5).build()
+    policy = build_policy(AdaBatch(batch_global=10, batch_max=10**6, factor=5.0, every_epochs=0.5))
     batches = [
         policy.decide(make_inputs(0, samples=s)).batch_global for s in (0, 4999, 5000, 10_000)
     ]
@@ -184,7 +185,7 @@ def test_adabatch_accepts_fractional_epochs_and_other_growth_factors():
 
 def run_divebatch(table, diversities):
     """One decision per epoch, the diversity of the epoch before at hand."""
-    policy = table.build()
+    policy = build_policy(table)
     return [
         policy.decide(make_inputs(0, samples=epoch * N, epoch_diversity=diversity))
         for epoch, diversity in enumerate([None, *diversities])
@@ -221,7 +222,7 @@ def test_divebatch_measures_and_resizes_every_twenty_epochs():
 
 
 def test_divebatch_decides_once_per_epoch_and_reports_a_missing_measurement():
-    policy = DiveBatch(batch_global=128, batch_max=2048, resize_every=1, delta=1).build()
+    policy = build_policy(DiveBatch(batch_global=128, batch_max=2048, resize_every=1, delta=1))
     assert "was not measured" in policy.decide(make_inputs(0, samples=N)).reason
     late = policy.decide(make_inputs(0, samples=N + 128, epoch_diversity=500.0))
     assert (late.batch_global, late.reason) == (128, "")
@@ -244,7 +245,7 @@ def sums(s2, mean_sq, *, groups=4, samples=128):
 @settings(max_examples=20)
 @given(st.floats(0.1, 0.9), st.floats(1.0, 1e4), st.floats(0.01, 10.0))
 def test_normtest_settles_where_noise_is_eta_of_the_gradient(eta, s2, mu2):
-    policy = NormTest(batch_global=2, batch_max=10**9, eta=eta).build()
+    policy = build_policy(NormTest(batch_global=2, batch_max=10**9, eta=eta))
     estimate = NoiseEstimate(1 + s2 / mu2, 1.0, math.inf, True, s2, mu2, 20)
     before = 2
     for step in range(10, 5000, 10):
@@ -257,7 +258,7 @@ def test_normtest_settles_where_noise_is_eta_of_the_gradient(eta, s2, mu2):
 
 
 def test_normtest_on_a_single_step_grows_the_batch_by_byrds_formula():
-    policy = NormTest(batch_global=128, batch_max=4096, eta=0.5, variant="ddp").build()
+    policy = build_policy(NormTest(batch_global=128, batch_max=4096, eta=0.5, variant="ddp"))
     passed = policy.decide(make_inputs(10, latest=sums(30.0, 1.0)))
     assert passed.batch_global == 128  # 30 / 128 < 0.25
     assert passed.reason.startswith("kept 128: test passed")
@@ -270,21 +271,21 @@ def test_normtest_on_a_single_step_grows_the_batch_by_byrds_formula():
 
 def test_normtest_shrinks_with_may_shrink():
     table = NormTest(batch_global=128, batch_min=16, batch_max=4096, variant="ddp", may_shrink=True)
-    policy = table.build()
+    policy = build_policy(table)
     assert policy.decide(make_inputs(10, latest=sums(10.0, 1.0))).batch_global == 40
     assert policy.decide(make_inputs(20, latest=sums(0.1, 1.0))).batch_global == 16
 
 
 def test_normtest_needs_two_groups():
     for variant in ("average", "ddp"):
-        policy = NormTest(batch_max=4096, variant=variant).build()
+        policy = build_policy(NormTest(batch_max=4096, variant=variant))
         alone = policy.decide(make_inputs(10, latest=GroupSums(1, 128, 128.0, 1.0)))
         assert alone.reason.startswith("kept 128: the gradient noise has not been")
 
 
 def test_normtest_grows_where_the_gradient_is_not_resolved():
     estimate = NoiseEstimate(math.nan, 100.0, math.inf, False, 1000.0, -0.5, 20)
-    policy = NormTest(batch_global=128, batch_max=4096, eta=0.5).build()
+    policy = build_policy(NormTest(batch_global=128, batch_max=4096, eta=0.5))
     assert policy.decide(make_inputs(10, noise=estimate)).batch_global == 512
 
 
@@ -294,7 +295,7 @@ def test_normtest_grows_where_the_gradient_is_not_resolved():
 @pytest.mark.parametrize("target", [0.5, 0.75])
 def test_cosine_settles_at_the_target_similarity(target):
     table = Cosine(batch_global=32, batch_min=8, batch_max=10**6, target=target)
-    policy, b_simple = table.build(), 300.0
+    policy, b_simple = build_policy(table), 300.0
     for step in range(10, 2000, 10):
         decision = policy.decide(make_inputs(step, noise=make_noise(b_simple + 1.0)))
     settled = 2 * target / (1 - target) * b_simple
@@ -303,14 +304,14 @@ def test_cosine_settles_at_the_target_similarity(target):
 
 
 def test_cosine_moves_by_its_factors_at_every_check():
-    policy = Cosine(batch_global=100, batch_min=8, batch_max=200).build()
+    policy = build_policy(Cosine(batch_global=100, batch_min=8, batch_max=200))
     assert policy.decide(make_inputs(5, noise=make_noise(1e4))).reason == ""
     assert policy.decide(make_inputs(10, noise=make_noise(1e4))).batch_global == 110
     assert policy.decide(make_inputs(20, noise=make_noise(1.5))).batch_global == 99
     unresolved = NoiseEstimate(math.nan, 10.0, math.inf, False, 1000.0, -50.0, 20)
     grown = policy.decide(make_inputs(30, noise=unresolved))
     assert (grown.batch_global, grown.facts["cosine"]) == (109, -1.0)
-    small = Cosine(batch_global=2, batch_min=1, batch_max=4).build()
+    small = build_policy(Cosine(batch_global=2, batch_min=1, batch_max=4))
     assert small.decide(make_inputs(10, noise=make_noise(1e4))).batch_global == 3
 
 

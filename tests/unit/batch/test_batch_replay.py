@@ -7,6 +7,7 @@ import json
 import pytest
 
 from hpctrain.batch import Goodput, Replay
+from hpctrain.builders.batch import build_policy
 from hpctrain.errors import ConfigError
 from tests.support.batch_inputs import make_inputs, make_noise, make_times, restore_policy
 
@@ -21,7 +22,7 @@ def plan_of(path, lines):
 
 
 def test_replay_follows_recorded_decisions_exactly(tmp_path):
-    policy, lines, replayed, samples = wide().build(), [], [], 0
+    policy, lines, replayed, samples = build_policy(wide()), [], [], 0
     for step in range(300):
         b_s = 40.0 * 1.05 ** (step % 150)
         decision = policy.decide(
@@ -44,7 +45,7 @@ def test_replay_follows_recorded_decisions_exactly(tmp_path):
     (tmp_path / "run").mkdir()
     plan_of(tmp_path / "run" / "batch_plan.jsonl", lines)
     table = Replay(plan=str(tmp_path / "run"), batch_global=128)
-    replay = table.build()
+    replay = build_policy(table)
     for step, (samples, batch, gain) in enumerate(replayed):
         if step == 150:
             replay = restore_policy(table, replay)
@@ -79,11 +80,11 @@ GOOD = {"samples": 0, "batch_global": 128, "lr_gain": 1.0}
 def test_an_invalid_plan_is_rejected_with_its_line_number(tmp_path, lines, parts):
     table = plan_of(tmp_path / "plan.jsonl", lines)
     with pytest.raises(ConfigError) as caught:
-        table.build()
+        build_policy(table)
     for part in [str(tmp_path / "plan.jsonl"), *parts]:
         assert part in str(caught.value), str(caught.value)
 
 
 def test_a_missing_plan_is_reported(tmp_path):
     with pytest.raises(ConfigError, match="cannot be read"):
-        Replay(plan=str(tmp_path)).build()
+        build_policy(Replay(plan=str(tmp_path)))

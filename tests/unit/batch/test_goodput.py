@@ -18,6 +18,7 @@ from hpctrain.batch.scaling_efficiency import (
     statistical_efficiency,
 )
 from hpctrain.batch.step_time_model import StepTimeEstimator
+from hpctrain.builders.batch import build_policy
 from tests.support.batch_inputs import (
     make_inputs,
     make_noise,
@@ -87,7 +88,7 @@ def wide(**keys):
 
 
 def test_goodput_checks_at_once_at_the_first_resolved_estimate():
-    policy = wide().build()
+    policy = build_policy(wide())
     assert policy.decide(make_inputs(0)).reason == ""
     assert policy.decide(make_inputs(3, noise=make_noise(2000), times=None)).reason == ""
     assert (
@@ -97,7 +98,7 @@ def test_goodput_checks_at_once_at_the_first_resolved_estimate():
 
 
 def test_goodput_reports_which_measurement_is_missing():
-    policy = wide().build()
+    policy = build_policy(wide())
     assert policy.decide(make_inputs(10)).reason == "kept 128: the gradient noise is not known yet"
     decision = policy.decide(make_inputs(20, noise=make_noise(2000)))
     assert decision.reason == "kept 128: the times of a step are not known yet"
@@ -105,7 +106,7 @@ def test_goodput_reports_which_measurement_is_missing():
 
 
 def test_goodput_reaches_the_best_size_in_steps_of_four_and_two():
-    policy = wide().build()
+    policy = build_policy(wide())
     grown, b_s, line = [], 5001.0, make_times(800)
     for step in range(1, 100):
         decision = policy.decide(make_inputs(step, noise=make_noise(b_s), times=line))
@@ -119,7 +120,7 @@ def test_goodput_reaches_the_best_size_in_steps_of_four_and_two():
 
 
 def test_goodput_may_grow_but_never_shrinks_on_a_lower_bound_of_the_noise_scale():
-    policy = wide().build()
+    policy = build_policy(wide())
     unresolved = {"noise": make_noise(None, low=600.0), "times": make_times(2000)}
     grown = policy.decide(make_inputs(10, **unresolved))
     assert grown.batch_global == 512
@@ -131,7 +132,7 @@ def test_goodput_may_grow_but_never_shrinks_on_a_lower_bound_of_the_noise_scale(
 
 
 def test_goodput_keeps_the_batch_size_if_the_guaranteed_gain_is_below_5_percent():
-    policy = wide().build()
+    policy = build_policy(wide())
     decision = policy.decide(
         make_inputs(5, noise=make_noise(700, low=150, high=5000), times=make_times(100))
     )
@@ -145,7 +146,9 @@ def test_goodput_keeps_the_batch_size_if_the_guaranteed_gain_is_below_5_percent(
 def test_goodput_grows_only_to_a_size_whose_guaranteed_gain_exceeds_5_percent():
     line = make_times(1000)
     estimate = make_noise(4000, low=150, high=9000)
-    decision = wide(efficiency_floor=0.1).build().decide(make_inputs(5, noise=estimate, times=line))
+    decision = build_policy(wide(efficiency_floor=0.1)).decide(
+        make_inputs(5, noise=estimate, times=line)
+    )
     assert decision.batch_global == 512 or decision.batch_global == 256
     gain = compute_goodput(decision.batch_global, 150, line) / compute_goodput(128, 150, line) - 1
     assert decision.facts["gain"] == pytest.approx(gain)
@@ -154,14 +157,14 @@ def test_goodput_grows_only_to_a_size_whose_guaranteed_gain_exceeds_5_percent():
 
 def test_goodput_does_not_grow_if_a_step_has_no_fixed_cost():
     """The diversity would allow a larger batch, but that would only waste samples."""
-    policy = wide().build()
+    policy = build_policy(wide())
     decision = policy.decide(make_inputs(5, noise=make_noise(1e5), times=make_times(0.01)))
     assert decision.batch_global == 128
     assert decision.facts["b_star"] < 128
 
 
 def test_goodput_shrinks_below_the_efficiency_floor_whatever_the_gain():
-    policy = wide(efficiency_floor=0.8).build()
+    policy = build_policy(wide(efficiency_floor=0.8))
     decision = policy.decide(make_inputs(5, noise=make_noise(100), times=make_times(1e6)))
     assert decision.batch_global == 64
     assert "less than 80 %" in decision.reason
@@ -169,7 +172,7 @@ def test_goodput_shrinks_below_the_efficiency_floor_whatever_the_gain():
 
 @pytest.mark.parametrize("cool_down", [5, 10, 20])
 def test_goodput_tries_a_doubled_batch_once_if_only_one_size_was_timed(cool_down):
-    policy, estimate = wide(cool_down_steps=cool_down).build(), make_noise(1000)
+    policy, estimate = build_policy(wide(cool_down_steps=cool_down)), make_noise(1000)
     trial = policy.decide(make_inputs(10, noise=estimate, times=one_size_times(20)))
     assert (trial.batch_global, trial.facts["action"]) == (256, "trial")
     assert trial.reason.startswith("128 -> 256: a trial")
@@ -187,7 +190,7 @@ def test_goodput_tries_a_doubled_batch_once_if_only_one_size_was_timed(cool_down
 
 
 def test_goodput_grows_further_after_a_successful_trial():
-    policy, estimate = wide().build(), make_noise(5001)
+    policy, estimate = build_policy(wide()), make_noise(5001)
     policy.decide(make_inputs(10, noise=estimate, times=one_size_times(2)))
     assert (
         policy.decide(make_inputs(30, noise=estimate, times=make_times(800))).batch_global == 512
@@ -195,16 +198,16 @@ def test_goodput_grows_further_after_a_successful_trial():
 
 
 def test_goodput_skips_the_trial_if_growth_is_certain_or_a_limit_forbids_it():
-    grown = (
-        wide().build().decide(make_inputs(10, noise=make_noise(5001), times=one_size_times(800)))
+    grown = build_policy(wide()).decide(
+        make_inputs(10, noise=make_noise(5001), times=one_size_times(800))
     )
     assert (grown.batch_global, grown.facts["action"]) == (512, "grow")
-    narrow = Goodput(batch_global=128, batch_max=255).build()
+    narrow = build_policy(Goodput(batch_global=128, batch_max=255))
     assert (
         narrow.decide(make_inputs(10, noise=make_noise(1000), times=one_size_times(2))).batch_global
         == 128
     )
-    decision = wide(efficiency_floor=0.9).build()
+    decision = build_policy(wide(efficiency_floor=0.9))
     assert (
         decision.decide(
             make_inputs(10, noise=make_noise(1000), times=one_size_times(2))
@@ -216,7 +219,7 @@ def test_goodput_skips_the_trial_if_growth_is_certain_or_a_limit_forbids_it():
 def test_goodput_finds_a_fixed_cost_that_timing_one_batch_size_hides():
     """A pass has the fixed cost of 400 samples. The noise grows after a resume."""
     table = Goodput(batch_global=32, batch_max=4096)
-    policy, fit = table.build(), StepTimeEstimator()
+    policy, fit = build_policy(table), StepTimeEstimator()
     for step in range(300):
         if step == 50:
             policy, fit = restore_policy(table, policy), StepTimeEstimator()
@@ -233,8 +236,7 @@ def test_goodput_finds_a_fixed_cost_that_timing_one_batch_size_hides():
 def test_goodput_reports_which_limit_caps_the_batch_size():
     def cap(b_s, b_half, **keys):
         facts = (
-            wide(**keys)
-            .build()
+            build_policy(wide(**keys))
             .decide(make_inputs(5, noise=make_noise(b_s), times=make_times(b_half)))
             .facts
         )
@@ -245,14 +247,16 @@ def test_goodput_reports_which_limit_caps_the_batch_size():
     assert cap(1e6, 1e6) == "4 times"
     assert cap(501, 32) is None
     assert cap(3.0, 2.0, efficiency_floor=0.01) == "half"
-    largest = Goodput(batch_global=128, batch_max=256).build()
+    largest = build_policy(Goodput(batch_global=128, batch_max=256))
     decision = largest.decide(make_inputs(5, noise=make_noise(5001), times=make_times(800)))
     assert (decision.batch_global, decision.facts["cap"]) == (256, "batch_max")
 
 
 def test_the_best_batch_size_scales_with_the_square_root_of_the_noise_scale_factor():
-    plain = wide().build().decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))
-    scaled_by = wide(noise_scale_factor=25.0).build()
+    plain = build_policy(wide()).decide(
+        make_inputs(5, noise=make_noise(101), times=make_times(100))
+    )
+    scaled_by = build_policy(wide(noise_scale_factor=25.0))
     decision = scaled_by.decide(make_inputs(5, noise=make_noise(101), times=make_times(100)))
     assert plain.facts["b_star"] == pytest.approx(100.0)
     assert decision.facts["b_star"] == pytest.approx(500.0)
@@ -283,10 +287,10 @@ def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
 def test_goodput_comes_near_the_best_fixed_batch_and_beats_the_start(b_half):
     line = make_times(b_half)
     fixed = {
-        batch: simulated_s(Fixed(batch_global=batch).build(), line)
+        batch: simulated_s(build_policy(Fixed(batch_global=batch)), line)
         for batch in (2**k for k in range(5, 14))
     }
-    ours = simulated_s(Goodput(batch_global=32, batch_max=8192).build(), line)
+    ours = simulated_s(build_policy(Goodput(batch_global=32, batch_max=8192)), line)
     assert ours < 1.0 / 0.7 * min(fixed.values())
     assert ours < fixed[32]
     if b_half >= 300:

@@ -10,6 +10,7 @@ import pytest
 
 from hpctrain.batch import Goodput
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH, PolicyInputs, StepTimes
+from hpctrain.builders.batch import build_policy
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.research.batch.batch_growth_guard import BatchGrowthGuard
 from hpctrain.research.batch.plateau import TEST_LOSSES, TEST_STEPS, WINDOW, PlateauTest
@@ -79,7 +80,7 @@ def run_on_stiff_problem(longest: float) -> list[int]:
 
     The loss falls to a floor that rises as the learning rate exceeds `longest`.
     """
-    policy = Goodput(batch_global=32, batch_max=1024).build()
+    policy = build_policy(Goodput(batch_global=32, batch_max=1024))
     random = np.random.default_rng(3)
     times, noise = StepTimes(0.1, 1e-5), NoiseEstimate(900.0, 700.0, 1200.0, True, 900.0, 1.0, 100)
     history: list[tuple[int, float]] = []

@@ -7,6 +7,7 @@ import pytest
 
 from hpctrain.batch import Goodput
 from hpctrain.batch.policy import PolicyInputs, StepTimes
+from hpctrain.builders.batch import build_policy
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.research.batch.retreat import (
     BACKOFF_FACTOR,
@@ -77,7 +78,7 @@ def test_the_rollback_is_restored_from_its_state():
 
 def test_goodput_rolls_back_blocks_the_size_and_retries_it():
     """The noise scale collapses above batch size 128, so larger sizes are only tried rarely."""
-    policy = Goodput(batch_global=32, batch_max=1024, check_every=1).build()
+    policy = build_policy(Goodput(batch_global=32, batch_max=1024, check_every=1))
     times = StepTimes(fixed_s=0.1, per_sample_s=1e-4)
     batches, samples = [], 0
     for step in range(1, 2000):
@@ -95,10 +96,10 @@ def test_goodput_rolls_back_blocks_the_size_and_retries_it():
 
 def test_goodput_does_not_roll_back_below_a_raised_minimum():
     """A run that grew from 32 resumes with 64 ranks, which cannot share 32 samples."""
-    policy, line = Goodput(batch_global=32, batch_max=2048).build(), make_times(800)
+    policy, line = build_policy(Goodput(batch_global=32, batch_max=2048)), make_times(800)
     for step in (5, 15, 25):
         policy.decide(make_inputs(step, noise=make_noise(3000), times=line))
-    again = Goodput(batch_global=64, batch_max=2048).build()
+    again = build_policy(Goodput(batch_global=64, batch_max=2048))
     again.load_state(policy.state())
     batches = [
         again.decide(make_inputs(35 + 40 * at, noise=make_noise(b_s), times=line)).batch_global

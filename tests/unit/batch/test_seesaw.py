@@ -7,6 +7,7 @@ import math
 import pytest
 
 from hpctrain.batch import Seesaw
+from hpctrain.builders.batch import build_policy
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from tests.contract.policies import CHECKS
@@ -27,7 +28,9 @@ STEP = {"base": 0.01, "schedule": "step", "milestones": [1.0]}
     [(1.5, 16), (1.0, 16), (0.51, 16), (0.5, 32), (0.26, 32), (0.25, 64), (0.1, 100), (0.0, 100)],
 )
 def test_each_halving_of_the_learning_rate_doubles_the_batch_up_to_batch_max(decay, batch):
-    decision = Seesaw(batch_global=16, batch_max=100).build().decide(make_inputs(9, lr_decay=decay))
+    decision = build_policy(Seesaw(batch_global=16, batch_max=100)).decide(
+        make_inputs(9, lr_decay=decay)
+    )
     assert (decision.batch_global, decision.gain) == (batch, math.sqrt(batch / 16))
     assert bool(decision.reason) == (batch > 16)
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.compress.topk.select import TopkSelector
@@ -90,7 +91,7 @@ def test_the_gpu_code_path_of_the_exchange_matches_the_cpu_path(
             density=0.05, algorithm=algorithm, gives=gives, dense_below=200, hierarchy=False
         )
         flat = FlatModel(model, config.comes_last)
-        exchange = config.build(ExchangeContext(flat, comm, lambda *_: None, optimiser))
+        exchange = build_exchange(config, ExchangeContext(flat, comm, lambda *_: None, optimiser))
         for step in range(4):
             flat.zero_grad()
             exchange.shift_parameters()
@@ -118,7 +119,7 @@ def test_on_a_gpu_each_rank_sends_its_own_selection_without_numba(monkeypatch):
 
     def rank_program(comm):
         flat = FlatModel(nn.Linear(600, 500))
-        exchange = Topk().build(ExchangeContext(flat, comm, lambda *_: None, Sgd()))
+        exchange = build_exchange(Topk(), ExchangeContext(flat, comm, lambda *_: None, Sgd()))
         return exchange.algorithm, exchange._shards.selector.kernel
 
     algorithm, kernel = run_threads(2, rank_program)[0]

@@ -13,6 +13,7 @@ from contract.rules import int4_round_trip
 from hypothesis import given
 from hypothesis import strategies as st
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.int4 import allreduce_gpu as quantised_allreduce_gpu
 from hpctrain.compress.int4.allreduce import quantized_allreduce
 from hpctrain.compress.int4.codec import Int4Codec
@@ -121,7 +122,7 @@ def sum_gradients(comm, device, group_of):
     flat = FlatModel(ShapedParameters(((40, 90), (6,), (70, 41))).to(device))
     reducers = partial(make_dense_reducer, comm=comm, device=flat.device, stall_check_s=60)
     context = ExchangeContext(flat, comm, reducers, group=group_of[comm.rank])
-    exchange = Dense(wire_dtype="int4", bucket_mib=0.012).build(context)
+    exchange = build_exchange(Dense(wire_dtype="int4", bucket_mib=0.012), context)
     assert "with leaders in groups" in exchange.algorithm
     assert ("nccl" in exchange.algorithm) == (device == "cuda")
     given_P, got_P, residual_P = torch.zeros(3, flat.n_params)

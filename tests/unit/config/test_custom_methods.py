@@ -12,6 +12,7 @@ import pytest
 from contract.custom_method import collect_checks
 
 from hpctrain.batch import CustomBatch
+from hpctrain.builders.batch import build_policy
 from hpctrain.config.loader import config_json_schema, load_config, load_config_from_dict
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.errors import ConfigError
@@ -142,6 +143,6 @@ def test_a_batch_policy_function_is_imported_only_when_it_is_built():
     policy = load_config_from_dict(TREE | {"batch": table | {"args": {"every": 3}}}).run.batch
     assert isinstance(policy, CustomBatch)
     with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
-        policy.build()
+        build_policy(policy)
     with pytest.raises(ConfigError, match="No module named 'nobody_has_this'"):
         load_config_from_dict(TREE | {"batch": table | {"patience": 3}})

@@ -18,7 +18,8 @@ from hpctrain.config.loader import load_config
 from hpctrain.config_base import import_user_function
 from hpctrain.data import ArrayFiles, ImageFolder, NamedColumns, Text
 from hpctrain.data.dataset_registry import DATASETS, NOVELS, NOVELS_FILES
-from hpctrain.data.required_files import example_dataset_name
+from hpctrain.data.missing_files import describe_missing_files
+from hpctrain.data.required_files import example_dataset_name, find_required_files
 from hpctrain.errors import ConfigError, DataError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -55,11 +56,11 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     if run.data.kind in ("table", "images"):
         touch(run.data.train)
     if name:
-        assert run.data.describe_missing_files().endswith(f"\n  hpctrain data {name}")
+        assert describe_missing_files(run.data).endswith(f"\n  hpctrain data {name}")
         with pytest.raises(DataError, match=f"\n  hpctrain data {name}$"):
-            run.data.find_data_files()
+            find_required_files(run.data)
         touch(*(NOVELS_FILES if name == NOVELS else [f.path for f in DATASETS[name].files]))
-    assert run.data.describe_missing_files() is None
+    assert describe_missing_files(run.data) is None
 
 
 def test_a_printed_example_keeps_the_comments_of_its_base_file(tmp_path, monkeypatch):
@@ -138,12 +139,12 @@ def test_check_warns_of_missing_data_without_torch():
 def test_missing_data_are_looked_for_in_the_environment_of_the_job(tmp_path):
     data = Text(train="text/tinyshakespeare.txt")
     environment = {"HPCTRAIN_DATA": str(tmp_path / "my data")}
-    assert data.describe_missing_files(environment).endswith(
+    assert describe_missing_files(data, environment).endswith(
         f"tinyshakespeare --root '{tmp_path}/my data'"
     )
     touch("my data/text/tinyshakespeare.txt.gz")
-    assert data.describe_missing_files(environment) is None
-    assert data.describe_missing_files({}) is not None
+    assert describe_missing_files(data, environment) is None
+    assert describe_missing_files(data, {}) is not None
 
 
 @pytest.mark.parametrize(
@@ -156,12 +157,12 @@ def test_missing_data_are_looked_for_in_the_environment_of_the_job(tmp_path):
 )
 def test_missing_user_files_are_reported_without_a_download_command(data):
     touch("a")
-    assert data.describe_missing_files().startswith(
+    assert describe_missing_files(data).startswith(
         f"data not found in {Path.cwd()}: b. Set data.root"
     )
-    assert "hpctrain data" not in data.describe_missing_files()
+    assert "hpctrain data" not in describe_missing_files(data)
     touch("b")
-    assert data.describe_missing_files() is None
+    assert describe_missing_files(data) is None
 
 
 @pytest.mark.parametrize(

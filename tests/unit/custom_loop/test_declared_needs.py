@@ -7,6 +7,7 @@ import torch
 from contract.entry_points import gpus_with_nccl
 
 import hpctrain
+from hpctrain.builders.sync import build_builtin_rule
 from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.custom_loop.handles import replica_setup
 from hpctrain.errors import UsageError
@@ -19,7 +20,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 class Undeclared(Gossip):
     def build(self, context):
-        rule = super().build(context)
+        rule = build_builtin_rule(self, context)
         rule.observe = lambda at: SEEN.append((context.gradient_norm(), at.loss_sum))
         return rule
 

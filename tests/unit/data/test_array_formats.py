@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.builders.data import inspect_files, load_datasets
 from hpctrain.data import ArrayFiles, NamedColumns
 from hpctrain.data.arrays import hdf5, joined_array
 from hpctrain.data.fingerprint import fingerprint_data
@@ -183,7 +184,7 @@ def test_one_rank_inspects_the_files_and_few_stay_open(monkeypatch):
     config = ArrayFiles(inputs="*.h5:x", targets="*.h5:y")
 
     def start(comm):
-        return config.with_inspected_files(comm).load(comm.node(), 0)
+        return load_datasets(inspect_files(config, comm), comm.node(), 0)
 
     (data,) = run_threads(1, start)
     alone = len(opened)

@@ -18,6 +18,7 @@ from PIL import Image
 from torch.utils.data import Dataset, Subset, TensorDataset, random_split
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config
 from hpctrain.data import fingerprint, sample_summaries, value_summary
 from hpctrain.data.arrays.joined_array import JoinedArray
@@ -43,7 +44,7 @@ IMAGES = {"kind": "images", "train": "images", "side": 8, "workers": 0, "test_fr
 
 def take(source, ranks=1, seed=0) -> Fingerprint:
     def on_rank(comm):
-        with closing(source.load(comm.node(), seed)) as data:
+        with closing(load_datasets(source, comm.node(), seed)) as data:
             return fingerprint_data(source, data, comm)
 
     return Fingerprint.parse(run_threads(ranks, on_rank)[-1])
@@ -154,7 +155,7 @@ def test_few_rows_of_large_arrays_show_another_order(monkeypatch):
         return read(array, rows)
 
     def on_rank(comm):
-        with closing(source.load(comm, 0)) as data:
+        with closing(load_datasets(source, comm, 0)) as data:
             monkeypatch.setattr(JoinedArray, "read", read)
             fingerprint_data(source, data, comm)
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from hpctrain.data import Idx, Text
+from hpctrain.data.required_files import find_required_files
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
 from tests.support.data_files import idx_bytes, load, load_on, random_images, write_mnist
@@ -104,7 +105,7 @@ def test_the_root_comes_from_the_key_then_the_variable_then_the_working_director
     monkeypatch.chdir(tmp_path)
 
     def folders(**keys):
-        return {path.parent for path in Idx(**keys).find_data_files().values()}
+        return {path.parent for path in find_required_files(Idx(**keys)).values()}
 
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     assert folders() == {tmp_path / "mnist"}
@@ -122,9 +123,11 @@ def test_a_tilde_is_expanded_in_every_path(tmp_path, monkeypatch):
     (tmp_path / "new.txt").write_text("a line")
     monkeypatch.setenv("HOME", str(tmp_path))
     expected = tmp_path / "mnist"
-    assert {path.parent for path in Idx(folder="~/mnist").find_data_files().values()} == {expected}
-    assert {path.parent for path in Idx(root="~").find_data_files().values()} == {expected}
-    assert Text(train="~/new.txt").find_data_files() == {"train": tmp_path / "new.txt"}
+    assert {path.parent for path in find_required_files(Idx(folder="~/mnist")).values()} == {
+        expected
+    }
+    assert {path.parent for path in find_required_files(Idx(root="~")).values()} == {expected}
+    assert find_required_files(Text(train="~/new.txt")) == {"train": tmp_path / "new.txt"}
 
 
 def damage_gz(path, cut_bytes: int) -> None:

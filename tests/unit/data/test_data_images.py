@@ -13,6 +13,7 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config as read_file
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ImageFolder
@@ -238,7 +239,7 @@ def test_a_scan_error_is_raised_on_every_rank_of_a_node(tmp_path):
 
     def refused(comm):
         with pytest.raises(DataError, match="has no folders"):
-            source.load(comm.node(), 0)
+            load_datasets(source, comm.node(), 0)
         return True
 
     assert run_threads(2, refused) == [True, True]

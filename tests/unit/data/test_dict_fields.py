@@ -10,6 +10,7 @@ import pytest
 import torch
 from pydantic import ValidationError
 
+from hpctrain.builders.models import build_module
 from hpctrain.data import CustomData
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError
@@ -119,7 +120,7 @@ def test_without_field_names_the_error_lists_the_fields():
     spec = load(CustomData(kind="hub:plain")).spec
     message = r"items are dictionaries \(x, label\): name them with `inputs` and `targets`"
     with pytest.raises(ConfigError, match=message):
-        Mlp().build(spec)
+        build_module(Mlp(), spec)
 
 
 def test_the_only_field_beside_the_label_is_inferred_as_the_input():

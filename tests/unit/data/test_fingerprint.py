@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import file_hashes
 from hpctrain.data.config import (
@@ -47,7 +48,7 @@ def take(source, data=None) -> dict:
     def on_rank(comm):
         loaded = data or DataSets(None, None, None)
         if data is None and isinstance(source, ImageFolder):
-            loaded = stage_data_to_local_disk(source, comm, print).load(comm, 0)
+            loaded = load_datasets(stage_data_to_local_disk(source, comm, print), comm, 0)
         return hash_data_files(source, loaded)
 
     return run_threads(1, on_rank)[0]

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from pydantic import ValidationError
 
+from hpctrain.builders.data import load_datasets
 from hpctrain.data.config import Text
 from hpctrain.data.loading import sampler
 from hpctrain.data.loading.index_permutation import IndexPermutation
@@ -36,7 +37,7 @@ def write(path, content):
 def load(path, tokens, vocabulary_size=50257):
     config = Text(train=str(path), tokens=tokens, vocabulary_size=vocabulary_size, context=4)
     try:
-        return run_threads(1, lambda comm: config.load(comm, 0))[0]
+        return run_threads(1, lambda comm: load_datasets(config, comm, 0))[0]
     except RankError as error:
         raise error.__cause__ from None
 

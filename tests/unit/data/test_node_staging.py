@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
 from hpctrain.data.node_staging import stage_data_to_local_disk
@@ -55,9 +56,9 @@ def test_files_are_copied_once_per_node_and_read_from_the_copy(arrays, monkeypat
     assert all(config.inputs.startswith(str(arrays / "near/hpctrain-")) for config in configs)
     assert configs[3].targets.endswith("set.npz:y")
     shutil.rmtree(arrays / "shared")
-    inputs, targets = run_threads(1, lambda comm: configs[0].load(comm, 0))[0].train.batch(
-        np.arange(3), 0
-    )
+    inputs, targets = run_threads(1, lambda comm: load_datasets(configs[0], comm, 0))[
+        0
+    ].train.batch(np.arange(3), 0)
     assert (inputs.shape, targets.shape) == ((3, 4), (3, 1))
 
 

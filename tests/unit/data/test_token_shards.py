@@ -11,6 +11,7 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
+from hpctrain.builders.data import inspect_files, load_datasets
 from hpctrain.data.config import Text
 from hpctrain.data.sources import token_id_file, token_shards
 from hpctrain.data.spec import Samples
@@ -68,7 +69,7 @@ def test_one_rank_inspects_the_shards_and_reads_blocks_of_only_a_few(folder):
         spy(token_id_file, "read_spread_blocks") as sampled,
         spy(token_shards, "_map_token_file") as mapped,
     ):
-        run_threads(3, lambda comm: text(folder).with_inspected_files(comm).load(comm, 0))
+        run_threads(3, lambda comm: load_datasets(inspect_files(text(folder), comm), comm, 0))
     assert (inspected.call_count, sampled.call_count, mapped.call_count) == (100, 16, 6)
 
 

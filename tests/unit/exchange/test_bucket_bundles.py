@@ -8,6 +8,7 @@ import pytest
 import torch
 from contract.rig import ShapedParameters
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
@@ -49,7 +50,9 @@ def train(monkeypatch):
         flat = FlatModel(ShapedParameters(SHAPES), config.comes_last)
         optimizer = Sgd(momentum=0.9, clip_norm=clip_norm)
         scopes = RankGroupResolver(comm, groups)
-        exchange = config.build(ExchangeContext(flat, comm, print, optimizer, scopes=scopes))
+        exchange = build_exchange(
+            config, ExchangeContext(flat, comm, print, optimizer, scopes=scopes)
+        )
         random = torch.Generator().manual_seed(comm.rank)
         for _ in range(STEPS):
             flat.zero_grad()

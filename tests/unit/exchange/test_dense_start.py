@@ -19,6 +19,7 @@ from contract.rig import (
 )
 from contract.topk import TINY
 
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
@@ -168,7 +169,7 @@ def run_on_device(comm, device, config, groups, scales=(1.0,)):
     flat = FlatModel(ShapedParameters(SHAPES).to(device), config.comes_last)
     reducers = partial(make_dense_reducer, comm=comm, device=flat.grads_P.device, stall_check_s=60)
     scopes = RankGroupResolver(comm, groups)
-    exchange = config.build(ExchangeContext(flat, comm, reducers, AdamW(), scopes=scopes))
+    exchange = build_exchange(config, ExchangeContext(flat, comm, reducers, AdamW(), scopes=scopes))
     exchange.enable_adam_rule(range(len(SHAPES)))
     results = {}
     for step in range(6):

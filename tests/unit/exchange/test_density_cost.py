@@ -17,7 +17,7 @@ from hpctrain.research.exchange.density_cost_model import (
     guaranteed_loss_decrease,
     payload_bits,
 )
-from hpctrain.research.exchange.density_tuner import DensityTuner
+from hpctrain.research.exchange.density_tuner import DensityTuner, build_cost_model
 
 COMPRESSORS = ["top", "sign", "stochastic"]
 
@@ -235,9 +235,9 @@ def test_the_tuned_density_stays_within_its_bounds():
 
 def test_the_tuning_settings_select_the_cost_model_and_refuse_reversed_bounds():
     seconds = StepTimeCostModel(1e-4, 1e-8)
-    assert Tuned().build_cost_model(seconds) is seconds
-    assert Tuned(cost="bits").build_cost_model(seconds) == BitsCostModel(1.0, 512.0)
-    assert Tuned(cost="packets").build_cost_model(seconds) == PacketCostModel(4608.0, 512.0, 4096)
+    assert build_cost_model(Tuned(), seconds) is seconds
+    assert build_cost_model(Tuned(cost="bits"), seconds) == BitsCostModel(1.0, 512.0)
+    assert build_cost_model(Tuned(cost="packets"), seconds) == PacketCostModel(4608.0, 512.0, 4096)
     with pytest.raises(ValidationError, match="above highest"):
         Tuned(lowest=0.2, highest=0.1)
 

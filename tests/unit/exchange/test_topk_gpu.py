@@ -11,6 +11,7 @@ from contract.rig import SHAPES, ShapedParameters
 from contract.topk import TINY
 
 from hpctrain import attach
+from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
@@ -43,7 +44,9 @@ def run_exchange(comm, device, config, optimizer, steps=4, groups="node"):
     flat = FlatModel(ShapedParameters(SMALL).to(device), config.comes_last)
     reducers = partial(make_dense_reducer, comm=comm, device=flat.grads_P.device, stall_check_s=60)
     scopes = RankGroupResolver(comm, groups)
-    exchange = config.build(ExchangeContext(flat, comm, reducers, optimizer, scopes=scopes))
+    exchange = build_exchange(
+        config, ExchangeContext(flat, comm, reducers, optimizer, scopes=scopes)
+    )
     assert ("; slice leaders" in exchange.algorithm) == (groups != "node")
     exchange.enable_adam_rule(range(len(SMALL)) if isinstance(optimizer, AdamW) else ())
     seen = []

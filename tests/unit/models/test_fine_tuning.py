@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import shutil
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ from torch import nn
 
 import hpctrain
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.builders.models import build_module
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.data.config import ArrayFiles, Text
@@ -210,7 +212,9 @@ def train(model, data, out="run", steps=2, **keys):
 def begin_as_release_0_6(model, data):
     """Train a step without the modes, checks and files that later releases add."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CustomModel, "build", CustomModel.rebuild)
+        patch.setattr(
+            "hpctrain.trainer.trainer_builder.build_module", partial(build_module, is_new_run=False)
+        )
         patch.setattr("hpctrain.trainer.trainer.modes_state_dict", lambda flat: {})
         patch.setattr("hpctrain.trainer.trainer_builder.check_tokenizer_is_named", lambda *_: None)
         train(model, data, steps=1)
@@ -242,8 +246,8 @@ def test_a_frozen_teacher_stays_in_eval_mode(root_mode):
 
 
 def test_train_and_eval_modes_set_by_the_user_are_kept():
-    checked = CustomModel(kind=f"{__name__}:chosen_modes").build(
-        Spec("language", (8,), "int64", 12)
+    checked = build_module(
+        CustomModel(kind=f"{__name__}:chosen_modes"), Spec("language", (8,), "int64", 12)
     )
     assert modes_in_training(checked) == "7 of 7 dropout layers"
     assert modes_in_training(frozen_body().train()) == ""
@@ -297,7 +301,7 @@ def test_a_module_that_converts_the_inputs_trains_with_warnings(monkeypatch):
 
 
 def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys):
-    model = CustomModel(kind=f"{__name__}:gpu_only").build(SPEC)
+    model = build_module(CustomModel(kind=f"{__name__}:gpu_only"), SPEC)
     check_causality(model, Text(**TEXT), SPEC)
     assert "was not tested for causality" in capsys.readouterr().err
     assert modes_in_training(model) == "7 of 7 dropout layers"
@@ -306,7 +310,7 @@ def test_a_model_that_runs_only_on_a_gpu_passes_the_checks_with_a_warning(capsys
 @pytest.mark.parametrize("table", ["embed_tokens", "unknown_to_transformers"])
 def test_a_loaded_model_of_the_users_own_class_passes_the_checks(table):
     config = CustomModel(kind=f"{__name__}:own_architecture", args={"table": table})
-    model = config.build(SPEC)
+    model = build_module(config, SPEC)
     check_causality(model, Text(**TEXT), SPEC)
     assert model.training
 
@@ -435,7 +439,7 @@ def eval_on_the_root(spec):
 )
 def test_eval_mode_is_kept_only_if_the_user_set_it_on_a_submodule(model, n_fixed, capsys):
     original = nn.Module.train
-    module = CustomModel(kind=f"{__name__}:{model.__name__}").build(SPEC)
+    module = build_module(CustomModel(kind=f"{__name__}:{model.__name__}"), SPEC)
     assert nn.Module.train is original
     FlatModel(module).train()
     layers = [part for part in module.modules() if isinstance(part, nn.BatchNorm2d)]
@@ -478,7 +482,9 @@ def other(spec):
 )
 def test_computed_position_encodings_allow_a_longer_context(family, keys, capsys):
     save_other(family, **keys)
-    model = CustomModel(kind=f"{__name__}:other").build(Spec("language", (12,), "int64", 12))
+    model = build_module(
+        CustomModel(kind=f"{__name__}:other"), Spec("language", (12,), "int64", 12)
+    )
     assert model(torch.arange(12)[None]).logits.shape == (1, 12, 16)
     assert ("extend its context" in capsys.readouterr().err) == (not keys)
 

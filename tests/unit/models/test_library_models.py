@@ -7,6 +7,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import hpctrain
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
@@ -62,19 +63,19 @@ def wrapped_fno(spec, **args):
 )
 def test_a_builder_receives_the_spec_if_it_has_a_parameter_for_it(builder):
     model = CustomModel(kind=f"{__name__}:{builder.__name__}", args={"width": 5})
-    assert model.build(SPEC).weight.shape == (3, 5)
+    assert build_module(model, SPEC).weight.shape == (3, 5)
 
 
 @pytest.mark.parametrize("kind", ["torch.nn:Conv2d", f"{__name__}:UnbiasedConv"])
 def test_a_library_class_is_built_from_its_args_alone(kind):
-    assert isinstance(CustomModel(kind=kind, args=CONV_ARGS).build(SPEC), nn.Conv2d)
+    assert isinstance(build_module(CustomModel(kind=kind, args=CONV_ARGS), SPEC), nn.Conv2d)
 
 
 @pytest.mark.parametrize("missing", CONV_ARGS)
 def test_a_missing_argument_of_a_library_class_is_named(missing):
     args = {name: value for name, value in CONV_ARGS.items() if name != missing}
     with pytest.raises(ConfigError, match=f"missing .*{missing}"):
-        CustomModel(kind="torch.nn:Conv2d", args=args).build(SPEC)
+        build_module(CustomModel(kind="torch.nn:Conv2d", args=args), SPEC)
 
 
 def test_a_layer_class_in_saved_state_is_taken_from_the_running_script():

@@ -7,6 +7,7 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
+from hpctrain.builders.models import build_module
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import ModelConfig
@@ -48,7 +49,7 @@ BUILDS = [
 
 def build(config, spec, seed=0):
     torch.manual_seed(seed)
-    return MODELS.validate_python(config).build(spec)
+    return build_module(MODELS.validate_python(config), spec)
 
 
 def inputs_for(spec, n, seed=1):
@@ -258,7 +259,7 @@ def test_an_exception_while_importing_a_users_module_propagates_unchanged(tmp_pa
     [(SMALL_GPT, TEXT, 2), ({"kind": "cnn"}, DIGITS, 1), ({"kind": "resnet20"}, CIFAR, 9)],
 )
 def test_built_in_models_have_the_expected_number_of_blocks(table, spec, count):
-    assert len(list(iter_model_blocks(MODELS.validate_python(table).build(spec)))) == count
+    assert len(list(iter_model_blocks(build_module(MODELS.validate_python(table), spec)))) == count
 
 
 def test_activation_checkpointing_stores_less_and_gives_the_same_gradient():
@@ -266,7 +267,7 @@ def test_activation_checkpointing_stores_less_and_gives_the_same_gradient():
     result = []
     for recompute in (False, True):
         torch.manual_seed(0)
-        module = MODELS.validate_python(SMALL_GPT | {"dropout": 0.2}).build(TEXT)
+        module = build_module(MODELS.validate_python(SMALL_GPT | {"dropout": 0.2}), TEXT)
         if recompute:
             enable_activation_checkpoints(module)
         torch.manual_seed(1)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from hpctrain.builders.models import build_module
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.dict_conversion import to_toml_types
 from hpctrain.config.example_configs import render_example_config
@@ -124,7 +125,9 @@ def test_resuming_with_activation_checkpointing_gives_identical_weights(tiny):
 
 
 def build(folder, spec=SPEC, kind=CAUSAL):
-    return CustomModel(kind=kind, args={"pretrained_model_name_or_path": str(folder)}).build(spec)
+    return build_module(
+        CustomModel(kind=kind, args={"pretrained_model_name_or_path": str(folder)}), spec
+    )
 
 
 def test_a_pretrained_model_is_built_in_training_mode(tiny):
@@ -139,9 +142,9 @@ def test_data_that_do_not_fit_the_model_are_rejected(tiny):
     with pytest.raises(ConfigError, match="GPT2Model is no causal language model"):
         build(tiny, kind="transformers:AutoModel.from_pretrained")
     with pytest.raises(ConfigError, match=r"called as \S+from_pretrained\(\*\*args\)"):
-        CustomModel(kind="transformers:GPT2LMHeadModel.from_pretrained").build(SPEC)
+        build_module(CustomModel(kind="transformers:GPT2LMHeadModel.from_pretrained"), SPEC)
     with pytest.raises(ConfigError, match="missing .* 'pretrained_model_name_or_path'"):
-        CustomModel(kind=CAUSAL).build(SPEC)
+        build_module(CustomModel(kind=CAUSAL), SPEC)
     with pytest.raises(DataError, match="without internet"):
         build(tiny / "absent")
     with pytest.raises(DataError, match="without internet"):

@@ -11,6 +11,7 @@ import torch
 from pydantic import TypeAdapter
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.data.loading.loader import MicroBatches, RankBatch
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import GradientRandomProjection
@@ -54,7 +55,9 @@ def past_gradients(flat: FlatModel, seed: int) -> list[torch.Tensor]:
 
 
 def make_metric(flat: FlatModel, name: str, seed: int = 0) -> OptimizerMetric:
-    optimizer = TypeAdapter(OptimizerConfig).validate_python(OPTIMISERS[name]).build(flat)
+    optimizer = build_optimizer(
+        TypeAdapter(OptimizerConfig).validate_python(OPTIMISERS[name]), flat
+    )
     for grad, batch in zip(past_gradients(flat, seed), BATCHES, strict=True):
         flat.grads_P.copy_(grad)
         optimizer.step(0.0, batch)
@@ -147,7 +150,7 @@ def test_the_first_five_steps_are_not_measured(step, measured):
 def mean_squares_after_noise(module, table, prepare):
     """Update with noise that `prepare` alters; return each tensor's mean scaled square of more."""
     flat, generator = FlatModel(module), torch.Generator().manual_seed(0)
-    optimizer = TypeAdapter(OptimizerConfig).validate_python(table).build(flat)
+    optimizer = build_optimizer(TypeAdapter(OptimizerConfig).validate_python(table), flat)
     for step in range(60):
         flat.grads_P.normal_(generator=generator)
         prepare(step)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from hpctrain.builders.models import build_module
 from hpctrain.data.loading.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
@@ -57,7 +58,7 @@ def one_by_one(module: nn.Module, loss, inputs: Tensor, targets: Tensor) -> list
 def test_per_sample_gradients_match_one_backward_pass_per_sample(case):
     model, spec = CASES[case]
     torch.manual_seed(0)
-    module = model.build(spec).double().eval()
+    module = build_module(model, spec).double().eval()
     inputs, targets = draw(spec, 5)
     loss = loss_for(spec)
     per_sample = PerSample(module, loss)
@@ -79,7 +80,7 @@ def test_per_sample_gradients_match_one_backward_pass_per_sample(case):
 
 def test_chunks_limit_the_number_of_gradients_in_memory():
     model, spec = CASES["mlp"]
-    per_sample = PerSample(model.build(spec), loss_for(spec))
+    per_sample = PerSample(build_module(model, spec), loss_for(spec))
     p = sum(per_sample.sizes)
     assert (per_sample.chunk(7 * p), per_sample.chunk(p - 1)) == (7, 1)
     sizes = [len(g.squares()) for g in per_sample.chunks(*draw(spec, 7), chunk=3)]
@@ -111,7 +112,7 @@ def test_frozen_parameters_are_skipped_and_tied_ones_count_once():
 
 def test_the_module_keeps_its_mode_and_dropout_differs_by_sample():
     model, spec = Mlp(widths=[32], dropout=0.5), VECTORS
-    module = model.build(spec)
+    module = build_module(model, spec)
     inputs, targets = (t[:1].expand(6, *t.shape[1:]) for t in draw(spec, 1))
     norms = PerSample(module, loss_for(spec)).squared_norms(inputs, targets).sum(1)
     assert module.training
@@ -124,7 +125,7 @@ def test_the_module_keeps_its_mode_and_dropout_differs_by_sample():
 
 @pytest.mark.parametrize("training", [True, False])
 def test_batch_norm_is_refused_in_either_mode(training):
-    module = Resnet20(norm="batch").build(IMAGES).train(training)
+    module = build_module(Resnet20(norm="batch"), IMAGES).train(training)
     with pytest.raises(ConfigError, match=r'"norm" \(BatchNorm2d\).*not defined.*"group"'):
         PerSample(module, loss_for(IMAGES))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.optimizer import AdamW, CustomOptimizer
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params.flat import FlatModel
@@ -20,13 +21,13 @@ class ForwardingAdam:
 
 def test_a_wrapper_that_forwards_its_step_has_no_first_moments():
     config = CustomOptimizer(kind=f"{__name__}:ForwardingAdam")
-    optimizer = config.build(FlatModel(nn.Linear(3, 2)))
+    optimizer = build_optimizer(config, FlatModel(nn.Linear(3, 2)))
     assert optimizer.first_moments() == {}
 
 
 def test_first_moments_follow_the_steps_without_a_second_search_of_the_shard(monkeypatch):
     flat = FlatModel(nn.Linear(3, 2))
-    optimizer = AdamW().build(flat, ParameterShard([flat.slices[1]], None))
+    optimizer = build_optimizer(AdamW(), flat, ParameterShard([flat.slices[1]], None))
     assert list(optimizer.first_moments()) == [1]
     flat.grads_P.fill_(1.0)
     optimizer.step(0.1)

@@ -8,6 +8,7 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.params.flat import FlatModel
@@ -30,7 +31,7 @@ def loss_of(module, step):
 
 def train(config, rates, *, dtype=torch.float64, start=0, flat=None, optimiser=None):
     flat = flat or FlatModel(make(dtype))
-    optimiser = optimiser or config.build(flat)
+    optimiser = optimiser or build_optimizer(config, flat)
     for step, lr in enumerate(rates, start=start):
         flat.zero_grad()
         loss_of(flat.module, step).backward()
@@ -88,7 +89,7 @@ def test_unused_parameters_stay_unchanged_as_in_plain_torch(config, plain):
         return (module if step > 2 else module[:-1])(X.double()).square().mean()
 
     flat, module = FlatModel(make()), make()
-    optimiser, reference = config.build(flat), plain(module)
+    optimiser, reference = build_optimizer(config, flat), plain(module)
     for step in steps:
         for item in (flat, reference):
             item.zero_grad()
@@ -105,7 +106,7 @@ def test_unused_parameters_stay_unchanged_as_in_plain_torch(config, plain):
 def test_momentum_equals_the_written_recursion():
     flat = FlatModel(make())
     w, v = flat.params_P.clone(), torch.zeros(flat.n_params, dtype=torch.float64)
-    optimiser = Sgd(momentum=0.9, nesterov=True, weight_decay=0.1).build(flat)
+    optimiser = build_optimizer(Sgd(momentum=0.9, nesterov=True, weight_decay=0.1), flat)
     for step, lr in enumerate(RATES):
         flat.zero_grad()
         loss_of(flat.module, step).backward()
@@ -123,7 +124,7 @@ BATCHES = [32, 32, 512, 64, 8, 128]
 def test_momentum_with_a_half_life_equals_the_written_recursion():
     flat = FlatModel(make())
     w, v = flat.params_P.clone(), torch.zeros(flat.n_params, dtype=torch.float64)
-    optimiser = Sgd(momentum=0.9, nesterov=True, half_life_batch=64).build(flat)
+    optimiser = build_optimizer(Sgd(momentum=0.9, nesterov=True, half_life_batch=64), flat)
     for step, (lr, batch) in enumerate(zip(RATES, BATCHES, strict=True)):
         flat.zero_grad()
         loss_of(flat.module, step).backward()
@@ -143,7 +144,9 @@ def test_adamw_with_a_half_life_equals_the_written_recursion(dtype):
     )
     w = flat.params_P.double()
     m, v, weight_m, weight_v = torch.zeros_like(w), torch.zeros_like(w), 0.0, 0.0
-    optimiser = AdamW(betas=[0.9, 0.99], weight_decay=0.1, half_life_batch=64).build(flat)
+    optimiser = build_optimizer(
+        AdamW(betas=[0.9, 0.99], weight_decay=0.1, half_life_batch=64), flat
+    )
     for step, (lr, batch) in enumerate(zip(RATES, BATCHES, strict=True)):
         flat.zero_grad()
         loss_of(flat.module, step).backward()
@@ -166,7 +169,7 @@ def test_adamw_with_a_half_life_equals_the_written_recursion(dtype):
 )
 def test_a_half_life_has_no_effect_at_its_reference_batch_size(config, plain):
     flat = FlatModel(make())
-    optimiser = config.build(flat)
+    optimiser = build_optimizer(config, flat)
     for step, lr in enumerate(RATES):
         flat.zero_grad()
         loss_of(flat.module, step).backward()
@@ -188,11 +191,11 @@ def test_a_half_life_resumes_bitwise(config):
         return flat, optimiser
 
     whole_flat = FlatModel(make())
-    run(whole_flat, config.build(whole_flat), range(6))
+    run(whole_flat, build_optimizer(config, whole_flat), range(6))
     half_flat = FlatModel(make())
-    half = run(half_flat, config.build(half_flat), range(3))[1]
+    half = run(half_flat, build_optimizer(config, half_flat), range(3))[1]
     fresh_flat = FlatModel(make(seed=9))
-    fresh = config.build(fresh_flat)
+    fresh = build_optimizer(config, fresh_flat)
     fresh_flat.load_state(half_flat.state())
     fresh.load_state(half.state())
     run(fresh_flat, fresh, range(3, 6))
@@ -205,7 +208,7 @@ def test_adamw_resumes_from_release_0_1_and_with_a_new_half_life():
     released = State(stored.tensors | {}, {"steps": len(RATES)})
     del released.tensors["counts"]
     for state in (stored, released):
-        optimiser = AdamW(half_life_batch=64).build(FlatModel(make()))
+        optimiser = build_optimizer(AdamW(half_life_batch=64), FlatModel(make()))
         optimiser.load_state(state)
         counts = optimiser.state().tensors["counts"].tensor
         assert counts.tolist() == [len(RATES), 64 * len(RATES)]
@@ -227,7 +230,7 @@ def test_a_loaded_state_continues_bitwise(config, dtype, stop):
     uninterrupted, whole_optimiser = train(config, RATES, dtype=dtype)
     half, half_optimiser = train(config, RATES[:stop], dtype=dtype)
     fresh = FlatModel(make(dtype, seed=9))
-    fresh_optimiser = config.build(fresh)
+    fresh_optimiser = build_optimizer(config, fresh)
     fresh.load_state(half.state())
     fresh_optimiser.load_state(half_optimiser.state())
     train(config, RATES[stop:], start=stop, flat=fresh, optimiser=fresh_optimiser)
@@ -254,7 +257,7 @@ def test_a_state_of_another_optimiser_is_refused():
     _, sgd = train(Sgd(momentum=0.9), RATES)
     flat = FlatModel(make())
     with pytest.raises(ConfigError, match="does not belong"):
-        AdamW().build(flat).load_state(sgd.state())
+        build_optimizer(AdamW(), flat).load_state(sgd.state())
 
 
 @pytest.mark.parametrize("table", [Sgd, AdamW])
@@ -264,7 +267,7 @@ def test_clipping_equals_torch(table):
     norm = float(nn.utils.clip_grad_norm_(reference.parameters(), 0.5))
     assert norm > 0.5
     loss_of(flat.module, 3).backward()
-    assert table(clip_norm=0.5).build(flat).step(0.1) == pytest.approx(norm)
+    assert build_optimizer(table(clip_norm=0.5), flat).step(0.1) == pytest.approx(norm)
     expected = torch.cat([p.grad.flatten() for p in reference.parameters()])
     torch.testing.assert_close(flat.grads_P, expected, rtol=1e-5, atol=0)
 
@@ -273,9 +276,11 @@ def test_small_gradients_are_not_clipped_and_no_norm_is_returned_without_clippin
     flat = FlatModel(make())
     loss_of(flat.module, 3).backward()
     before = flat.grads_P.clone()
-    assert Sgd(clip_norm=1e6).build(flat).step(0.1) == pytest.approx(float(before.norm()))
+    assert build_optimizer(Sgd(clip_norm=1e6), flat).step(0.1) == pytest.approx(
+        float(before.norm())
+    )
     assert torch.equal(flat.grads_P, before)
-    assert Sgd().build(flat).step(0.1) is None
+    assert build_optimizer(Sgd(), flat).step(0.1) is None
 
 
 @pytest.mark.parametrize(
@@ -321,7 +326,7 @@ def test_a_reset_optimizer_updates_like_a_new_one(table, batch):
     moved = []
     for before in (5, 0):
         flat = FlatModel(make())
-        optimiser = TABLES.validate_python(table).build(flat)
+        optimiser = build_optimizer(TABLES.validate_python(table), flat)
         for _ in range(before):
             flat.grads_P.fill_(0.3)
             optimiser.step(0.0, batch)
@@ -341,9 +346,10 @@ def test_torchs_compiler_is_not_imported():
 import sys
 import torch
 from hpctrain.params.flat import FlatModel
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.optimizer import AdamW, Sgd
 for table in (Sgd(momentum=0.9), AdamW()):
-    table.build(FlatModel(torch.nn.Linear(3, 2))).step(0.1)
+    build_optimizer(table, FlatModel(torch.nn.Linear(3, 2))).step(0.1)
 sys.exit("torch._dynamo" in sys.modules)
 """
     subprocess.run([sys.executable, "-c", code], check=True)
@@ -357,7 +363,7 @@ def small_steps(flat):
         "clip_norm": 1e9,
         "group": [{"match": ["*.bias", "1.*"], "lr_scale": 0.5, "args": {"alpha": 0.9}}],
     }
-    return TABLES.validate_python(table).build(flat)
+    return build_optimizer(TABLES.validate_python(table), flat)
 
 
 def test_a_torch_optimizer_with_parameter_groups_resumes_and_matches_plain_torch():
@@ -393,4 +399,4 @@ def test_a_torch_optimizer_with_parameter_groups_resumes_and_matches_plain_torch
 )
 def test_invalid_settings_of_a_torch_optimizer_are_refused(table, wrong):
     with pytest.raises(ConfigError, match=wrong):
-        TABLES.validate_python(table).build(FlatModel(make()))
+        build_optimizer(TABLES.validate_python(table), FlatModel(make()))

@@ -9,6 +9,7 @@ import torch
 from pydantic import TypeAdapter
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.optimizer import CustomOptimizer, OptimizerConfig
@@ -77,7 +78,7 @@ def test_a_changed_setting_overrides_the_saved_one_on_resume():
     def build(**table):
         torch.manual_seed(0)
         flat = FlatModel(nn.Linear(2, 1))
-        return flat, CustomOptimizer(kind=f"{__name__}:Slowing", **table).build(flat)
+        return flat, build_optimizer(CustomOptimizer(kind=f"{__name__}:Slowing", **table), flat)
 
     def step(flat, optimiser):
         flat.grads_P.fill_(1.0)
@@ -96,7 +97,7 @@ def test_the_state_of_another_optimiser_is_refused():
     def build(name):
         flat = FlatModel(nn.Linear(2, 1))
         flat.grads_P.fill_(1.0)
-        return CustomOptimizer(kind=f"torch.optim:{name}").build(flat)
+        return build_optimizer(CustomOptimizer(kind=f"torch.optim:{name}"), flat)
 
     before, after = build("Adam"), build("RMSprop")
     before.step(0.1)
@@ -108,7 +109,7 @@ def test_the_state_of_another_optimiser_is_refused():
 def test_a_reset_restarts_the_counters_of_a_custom_optimizer():
     torch.manual_seed(0)
     flat = FlatModel(nn.Linear(2, 1))
-    optimiser = CustomOptimizer(kind=f"{__name__}:Slowing").build(flat)
+    optimiser = build_optimizer(CustomOptimizer(kind=f"{__name__}:Slowing"), flat)
     moved = []
     for _ in range(2):
         before = flat.params_P.clone()
@@ -131,7 +132,7 @@ def test_muon_and_adamw_groups_match_torch(table, atol, torchs_muon):
 
     flat, reference = FlatModel(model()), model()
     config = TypeAdapter(OptimizerConfig).validate_python(table | {"group": [MUON]})
-    optimiser = config.build(flat)
+    optimiser = build_optimizer(config, flat)
     muon = torchs_muon([reference[0].weight, reference[2].weight], momentum=0.9)
     adamw = torch.optim.AdamW(
         [reference[0].bias, reference[2].bias, *reference[3].parameters()], weight_decay=0.0
@@ -258,4 +259,4 @@ def test_muon_takes_hidden_matrices_only(match, named):
     flat = FlatModel(nn.Sequential(nn.Embedding(9, 4), nn.Linear(4, 4), nn.LayerNorm(4)))
     table = CustomOptimizer(kind="torch.optim:AdamW", group=[MUON | {"match": [match]}])
     with pytest.raises(ConfigError, match=rf"matrices of hidden layers.* {named}"):
-        table.build(flat)
+        build_optimizer(table, flat)

@@ -11,6 +11,8 @@ from torch._dynamo.backends.common import aot_autograd
 from torch._functorch.aot_autograd import make_boxed_func
 from torch._inductor.utils import tensor_is_aligned
 
+from hpctrain.builders.models import build_module
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models import Gpt, Resnet20
@@ -27,7 +29,7 @@ def small(seed=0):
 
 
 def resnet(norm="batch"):
-    return Resnet20(norm=norm).build(Spec("classification", (3, 8, 8), "float32", 4))
+    return build_module(Resnet20(norm=norm), Spec("classification", (3, 8, 8), "float32", 4))
 
 
 def is_one_vector(flat):
@@ -55,7 +57,7 @@ def test_wrapping_keeps_values_order_and_names():
 
 def test_views_survive_backward_zero_grad_and_steps():
     flat = FlatModel(small())
-    optimiser = AdamW().build(flat)
+    optimiser = build_optimizer(AdamW(), flat)
     reference = small()
     x = torch.randn(5, 3)
     for _ in range(3):
@@ -120,7 +122,7 @@ def test_a_tied_parameter_counts_once():
     module(x).sum().backward()
     assert module[1].weight.data_ptr() == flat.params_P.data_ptr()
     assert flat.grads_P.abs().sum() > 0
-    gpt = FlatModel(Gpt(d_model=8, n_head=2).build(Spec("language", (4,), "int64", 9)))
+    gpt = FlatModel(build_module(Gpt(d_model=8, n_head=2), Spec("language", (4,), "int64", 9)))
     assert [name for name, shape in zip(gpt.names, gpt.shapes, strict=True) if shape[0] == 9] == [
         "token.weight"
     ]
@@ -217,7 +219,7 @@ def test_code_compiled_for_one_layer_is_correct_for_all(monkeypatch):
     monkeypatch.setattr(nn.Module, "compile", partialmethod(nn.Module.compile, backend=backend))
     compile_layers(module)
     for model in (expected, flat):
-        optimiser = Sgd().build(model)
+        optimiser = build_optimizer(Sgd(), model)
         for _ in range(2):
             model.zero_grad()
             model.module(x).square().sum().backward()
@@ -318,7 +320,7 @@ def test_reassigned_parameter_data_is_copied_back():
     torch.manual_seed(0)
     flat, x = FlatModel(nn.Sequential(Unit(3, 3), Unit(3, 3))), torch.randn(5, 3)
     reference = copy.deepcopy(flat.module)
-    optimiser, alone = Sgd().build(flat), torch.optim.SGD(reference.parameters(), lr=0.1)
+    optimiser, alone = build_optimizer(Sgd(), flat), torch.optim.SGD(reference.parameters(), lr=0.1)
     for _ in range(3):
         flat.zero_grad()
         alone.zero_grad()

@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.optimizer import Sgd
 from hpctrain.optimizer.param_shard import ParameterShard
 from hpctrain.params import vector_ops
@@ -40,7 +41,7 @@ def test_a_long_gradient_is_clipped_to_the_requested_norm(long, sharded):
     flat = FlatModel(nn.ParameterList([torch.zeros(LONG)]))
     flat.grads_P.copy_(long)
     shard = ParameterShard(flat.slices, None) if sharded else None
-    Sgd(momentum=0.0, clip_norm=2.0).build(flat, shard).step(1.0)
+    build_optimizer(Sgd(momentum=0.0, clip_norm=2.0), flat, shard).step(1.0)
     assert float(flat.params_P.detach().double().norm()) == pytest.approx(2.0, rel=5e-5)
 
 

@@ -10,6 +10,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from hpctrain.batch import BatchTable, PolicyInputs
+from hpctrain.builders.batch import build_policy
 from hpctrain.config.loader import load_config
 from hpctrain.custom_loop.core.method_arguments import DdpMethods
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
@@ -100,7 +101,7 @@ def test_the_documented_custom_policy_sets_the_batch_from_the_noise_scale(tmp_pa
     (tmp_path / "my_policies.py").write_text(code)
     (tmp_path / "my.toml").write_text(REST + table)
     monkeypatch.syspath_prepend(tmp_path)
-    policy = load_config(tmp_path / "my.toml").run.batch.build()
+    policy = build_policy(load_config(tmp_path / "my.toml").run.batch)
     monkeypatch.delitem(sys.modules, "my_policies")
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
     assert policy.decide(PolicyInputs(0, 0, 0.0, 1000, 2)).batch_global == 32

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 
+from hpctrain.builders.regularize import build_regularizer
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.topk import topk_exchange
@@ -96,7 +97,7 @@ def spectral_penalty(flat: FlatModel, params_P: Tensor, k: int) -> Tensor:
 @pytest.mark.parametrize("k", [1, 2, 3])
 def test_the_spectral_penalty_has_the_gradient_that_autograd_gives(k):
     flat = make_flat()
-    running = Spectral(strength=0.7, power=k).build(flat, 0)
+    running = build_regularizer(Spectral(strength=0.7, power=k), flat, 0)
     for _ in range(300):
         added = added_by(running, flat)
     params_P = flat.params_P.clone().requires_grad_()
@@ -114,9 +115,9 @@ def test_the_spectral_penalty_has_the_gradient_that_autograd_gives(k):
 
 def test_the_spectral_penalty_adds_to_the_existing_gradient():
     flat = make_flat()
-    first = added_by(Spectral(strength=0.7).build(flat, 0), flat)
+    first = added_by(build_regularizer(Spectral(strength=0.7), flat, 0), flat)
     flat.grads_P.fill_(2.0)
-    Spectral(strength=0.7).build(flat, 0).adjust_gradient(0, 1)
+    build_regularizer(Spectral(strength=0.7), flat, 0).adjust_gradient(0, 1)
     torch.testing.assert_close(flat.grads_P, first + 2.0)
 
 
@@ -149,7 +150,7 @@ def test_power_iteration_recovers_after_a_zero_matrix():
 @given(st.integers(0, 10_000))
 def test_wasserstein_is_zero_at_every_permutation_of_the_initial_values(seed):
     flat = make_flat()
-    running = Wasserstein(strength=3.0).build(flat, 0)
+    running = build_regularizer(Wasserstein(strength=3.0), flat, 0)
     random = torch.Generator().manual_seed(seed)
     for where in flat.slices:
         values = flat.params_P[where]
@@ -160,7 +161,7 @@ def test_wasserstein_is_zero_at_every_permutation_of_the_initial_values(seed):
 
 def test_wasserstein_is_the_gradient_of_the_distance_of_sorted_values():
     flat = make_flat()
-    running = Wasserstein(strength=3.0).build(flat, 0)
+    running = build_regularizer(Wasserstein(strength=3.0), flat, 0)
     initial = [view.flatten().sort().values for view in flat.views(flat.params_P.clone())]
     flat.params_P.add_(0.5 * torch.randn_like(flat.params_P)).mul_(1.3)
     params_P = flat.params_P.clone().requires_grad_()
@@ -175,7 +176,7 @@ def test_wasserstein_is_the_gradient_of_the_distance_of_sorted_values():
 def test_the_wasserstein_penalty_of_a_uniform_shift_is_the_squared_shift():
     """All values of a layer moved by c: W2² = c²."""
     flat = make_flat()
-    running = Wasserstein(strength=1.0).build(flat, 0)
+    running = build_regularizer(Wasserstein(strength=1.0), flat, 0)
     flat.params_P.add_(0.25)
     added_by(running, flat)
     assert running.metrics_to_log()["penalty"] == pytest.approx(0.25**2 * len(flat.names))
@@ -192,7 +193,7 @@ def test_the_wasserstein_penalty_of_a_uniform_shift_is_the_squared_shift():
 )
 def test_noise_has_the_configured_norm(config, samples, step, expected):
     flat = FlatModel(nn.Linear(200, 200, dtype=torch.float64))
-    running = config.build(flat, 4)
+    running = build_regularizer(config, flat, 4)
     noise = added_by(running, flat, step, samples)
     # The squared length of normal noise in P dimensions varies by sqrt(2 / P) of itself.
     assert float(noise.square().sum()) == pytest.approx(expected, rel=5 * (2 / len(noise)) ** 0.5)
@@ -202,11 +203,13 @@ def test_noise_has_the_configured_norm(config, samples, step, expected):
 
 def test_noise_is_determined_by_seed_and_step_and_is_independent_of_sam():
     flat = FlatModel(nn.Linear(100, 100, bias=False, dtype=torch.float64))
-    noise = [added_by(Noise(variance=1.0).build(flat, seed), flat, step) for seed, step in
-             [(0, 0), (0, 0), (0, 1), (1, 0)]]  # fmt: skip
+    noise = [
+        added_by(build_regularizer(Noise(variance=1.0), flat, seed), flat, step)
+        for seed, step in [(0, 0), (0, 0), (0, 1), (1, 0)]
+    ]
     assert torch.equal(noise[0], noise[1])
     start_P = flat.params_P.clone()
-    sam = Sam(form="average", rho=1.0).build(flat, 0)
+    sam = build_regularizer(Sam(form="average", rho=1.0), flat, 0)
     sam.perturb(0, lambda: None)
     others = [*noise[2:], flat.params_P - start_P]
     for other in others:
@@ -374,7 +377,7 @@ def test_invalid_configurations_are_rejected(tables, message):
 def test_a_state_of_another_model_is_refused():
     flat, other = make_flat(), FlatModel(nn.Linear(3, 2, dtype=torch.float64))
     for config in (Spectral(), Wasserstein()):
-        stored = RegularizerChain([(config.kind, config.build(flat, 0))]).state()
-        running = RegularizerChain([(config.kind, config.build(other, 0))])
+        stored = RegularizerChain([(config.kind, build_regularizer(config, flat, 0))]).state()
+        running = RegularizerChain([(config.kind, build_regularizer(config, other, 0))])
         with pytest.raises(ConfigError, match="Resume with"):
             running.load_state(stored)

@@ -128,7 +128,6 @@ def test_slow_data_loading_at_startup_is_reported(short_timeouts, caplog):
         load=load,
         format_dataset_summary=lambda: 'kind = "idx"',
         with_input_target_pairs=lambda: data,
-        with_inspected_files=lambda comm: data,
     )
     run = SimpleNamespace(data=data, model=None, seed=0)
     run_threads(1, lambda comm: load_data(run, comm))

@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from hpctrain.builders.sync import build_rule
 from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
 from hpctrain.compress.topk.sparse_codec import HEADER_BYTES
 from hpctrain.params.flat import FlatModel
@@ -81,7 +82,7 @@ RULES: dict[str, tuple[RuleTable, Sent]] = {
 }
 
 
-def build_rule(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel, RuleContext]:
+def make_context(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel, RuleContext]:
     single = isinstance(config, Qsparse) or getattr(config, "wire_dtype", "native") != "native"
     dtype = torch.float32 if single else torch.float64
     module = nn.Linear(n, 1, bias=False, dtype=dtype)
@@ -97,8 +98,8 @@ def build_rule(config: RuleTable, comm: Communicator, n: int) -> tuple[FlatModel
 
 def bytes_per_round(config: RuleTable, node_of: list[int], n: int) -> int:
     def body(comm: Communicator) -> int:
-        flat, context = build_rule(config, comm, n)
-        rule = config.build(context)  # type: ignore[attr-defined]
+        flat, context = make_context(config, comm, n)
+        rule = build_rule(config, context)
         flat.params_P.add_(1.0)
         at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
         rule.observe(at)
@@ -163,8 +164,8 @@ def test_an_asynchronous_exchange_sends_the_predicted_bytes(name: str, node_of: 
 
     def body(n: int) -> Callable[[Communicator], tuple[int, float]]:
         def ranked(comm: Communicator) -> tuple[int, float]:
-            _, context = build_rule(config, comm, n)
-            rule = config.build(context)  # type: ignore[attr-defined]
+            _, context = make_context(config, comm, n)
+            rule = build_rule(config, context)
             before = comm.ledger.bytes_sent_inter
             for step in range(1, 9):  # one exchange is asked for every two steps
                 rule.observe(

@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from hpctrain.builders.sync import build_rule
 from hpctrain.params.flat import FlatModel
 from hpctrain.research.sync.leader_election_score import TrainLossElectionScore
 from hpctrain.sync import Average, Downpour, Elastic, FedAware, Gossip, Leader, Qsparse, SlowMo
@@ -21,12 +22,12 @@ from hpctrain.transport.threads import RankError, run_threads
 pytestmark = pytest.mark.slow
 
 
-def build_rule(comm, module, config, group_of=None):
+def make_rule(comm, module, config, group_of=None):
     """Return a rule over single-rank replicas, and its payload."""
     flat = FlatModel(module)
     payload = FlatParameterPacker(flat, {}, comm.split_by(range(comm.size)), config.buffers)
     members = ReplicaGroup(comm, range(comm.size), group_of or [0] * comm.size, payload.size)
-    return config.build(RuleContext(members, payload, flat.grad_norm)), payload
+    return build_rule(config, RuleContext(members, payload, flat.grad_norm)), payload
 
 
 def restore_from(rule, first, payload):
@@ -49,9 +50,9 @@ def step(rule, payload, elapsed, loss=1.0, lr=0.1):
 def test_a_period_in_seconds_restarts_at_every_launch():
     def body(comm):
         config = Average(every=10, unit="seconds")
-        first, payload = build_rule(comm, nn.Linear(1, 1), config)
+        first, payload = make_rule(comm, nn.Linear(1, 1), config)
         assert step(first, payload, ElapsedStepsAndTime(50, 0.0, seconds=500.0))
-        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        again, payload = make_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
         return [
             step(again, payload, ElapsedStepsAndTime(51, 0.0, seconds=s)) for s in (9.0, 11.0, 12.0)
@@ -62,9 +63,9 @@ def test_a_period_in_seconds_restarts_at_every_launch():
 
 def test_replicas_sync_at_once_when_the_period_changes_from_seconds_to_steps():
     def body(comm):
-        first, payload = build_rule(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
+        first, payload = make_rule(comm, nn.Linear(1, 1), Average(every=60, unit="seconds"))
         assert step(first, payload, ElapsedStepsAndTime(500, 0.0, seconds=7200.0))
-        again, payload = build_rule(comm, nn.Linear(1, 1), Average(every=10))
+        again, payload = make_rule(comm, nn.Linear(1, 1), Average(every=10))
         restore_from(again, first, payload)
         return [
             step(again, payload, ElapsedStepsAndTime(number, 0.0)) for number in (501, 502, 511)
@@ -91,7 +92,7 @@ def test_replicas_sync_at_once_when_the_period_changes_from_seconds_to_steps():
 )
 def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fits):
     def body(comm):
-        first, again = (build_rule(comm, nn.Linear(2, 1), config) for config in (before, after))
+        first, again = (make_rule(comm, nn.Linear(2, 1), config) for config in (before, after))
         saved = RuleChain([NamedSyncRule(before.kind, *first)]).state()
         RuleChain([NamedSyncRule(after.kind, *again)]).load_state(saved)
         step(*again, ElapsedStepsAndTime(50, 0.0))
@@ -103,9 +104,9 @@ def test_a_changed_rule_resumes_unless_it_needs_missing_state(before, after, fit
 def test_leader_with_drip_resumes_from_before_the_first_election():
     def body(comm):
         config = Leader(every=3, drip=0.5)
-        first, payload = build_rule(comm, nn.Linear(1, 1), config)
+        first, payload = make_rule(comm, nn.Linear(1, 1), config)
         step(first, payload, ElapsedStepsAndTime(1, 0.0))
-        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        again, payload = make_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
         return [step(again, payload, ElapsedStepsAndTime(n, 0.0)) for n in (2, 3)]
 
@@ -114,7 +115,7 @@ def test_leader_with_drip_resumes_from_before_the_first_election():
 
 def test_asynchronous_replicas_break_ties_alike():
     def body(comm):
-        rule, payload = build_rule(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
+        rule, payload = make_rule(comm, nn.Linear(1, 1), Leader(every=1, unit="total_steps"))
         leaders = []
         for total in range(1, 9):
             assert step(
@@ -134,7 +135,7 @@ def test_replicas_with_unequal_learning_rates_agree_after_a_round():
         module = nn.Linear(1, 1)
         nn.init.constant_(module.weight, 1.0)
         config = Average(every=2, adapt="diversity", outer=SlowMo(momentum=0.5))
-        rule, payload = build_rule(comm, module, config)
+        rule, payload = make_rule(comm, module, config)
         met = []
         for number in range(1, 40):
             module.weight.data -= 0.1 * (1 + comm.rank)
@@ -153,7 +154,7 @@ def positions_after_rounds(config, rates):
     def body(comm):
         module = nn.Linear(1, 1, bias=False, dtype=torch.float64)
         nn.init.zeros_(module.weight)
-        rule, payload = build_rule(comm, module, config)
+        rule, payload = make_rule(comm, module, config)
         met = []
         for number, lr in enumerate(rates, start=1):
             module.weight.data -= lr
@@ -193,10 +194,10 @@ def test_the_centre_restarts_at_the_average_after_regrouping(config):
     """Same world size: each rank had half of its group's centre, and gets a quarter of the new."""
 
     def body(comm):
-        first, payload = build_rule(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
+        first, payload = make_rule(comm, nn.Linear(2, 4), config, [0, 0, 1, 1])
         module = nn.Linear(2, 4)
         nn.init.constant_(module.weight, comm.rank)
-        again, _ = build_rule(comm, module, config)
+        again, _ = make_rule(comm, module, config)
         restore_from(again, first, payload)
         return float(again.centre.gather_shards()[0])
 
@@ -211,7 +212,7 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
         module = nn.Linear(2, 1)
         nn.init.constant_(module.weight, 1.0)
         groups = ([0, 0, 1, 1], [0, 1, 0, 1])
-        rules = [build_rule(comm, module, config, group_of) for group_of in groups]
+        rules = [make_rule(comm, module, config, group_of) for group_of in groups]
         for number in range(1, 9):
             if number == 5:
                 restore_from(rules[1][0], *rules[0])
@@ -226,9 +227,9 @@ def test_replicas_agree_in_the_first_round_after_regrouping(config):
 def test_the_previous_leader_is_forgotten_after_regrouping():
     def body(comm):
         config = Leader(every=4, drip=0.5)
-        first, payload = build_rule(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
+        first, payload = make_rule(comm, nn.Linear(1, 1), config, [0, 0, 1, 1])
         assert step(first, payload, ElapsedStepsAndTime(4, 0.0))
-        again, payload = build_rule(comm, nn.Linear(1, 1), config)
+        again, payload = make_rule(comm, nn.Linear(1, 1), config)
         restore_from(again, first, payload)
         before = payload.pack().clone()
         step(again, payload, ElapsedStepsAndTime(5, 0.0))
@@ -240,7 +241,7 @@ def test_the_previous_leader_is_forgotten_after_regrouping():
 @pytest.mark.parametrize(("group_of", "leaders"), [([0, 0], {1}), ([0, 1], {None})])
 def test_only_a_leader_of_all_replicas_is_named_in_evaluations(group_of, leaders):
     def body(comm):
-        rule, payload = build_rule(comm, nn.Linear(1, 1), Leader(every=1), group_of)
+        rule, payload = make_rule(comm, nn.Linear(1, 1), Leader(every=1), group_of)
         step(rule, payload, ElapsedStepsAndTime(1, 0.0), loss=2.0 - comm.rank)
         return RuleChain([NamedSyncRule("0", rule, payload)]).leader_replica
 
@@ -267,7 +268,7 @@ def test_an_attention_mask_is_not_synchronized(config):
     def body(comm):
         module = nn.Linear(2, 1)
         module.register_buffer("mask", mask.clone())
-        step(*build_rule(comm, module, config), ElapsedStepsAndTime(1, 0.0))
+        step(*make_rule(comm, module, config), ElapsedStepsAndTime(1, 0.0))
         return torch.equal(module.mask, mask)
 
     assert run_threads(2, body) == [True, True]
@@ -277,7 +278,7 @@ def test_an_attention_mask_is_not_synchronized(config):
 def test_downpour_does_not_push_batch_norm_variances_below_the_observed_ones(turns):
     def body(comm):
         layer = nn.BatchNorm1d(1)
-        rule, payload = build_rule(comm, layer, Downpour(every=10))
+        rule, payload = make_rule(comm, layer, Downpour(every=10))
         samples = torch.Generator().manual_seed(comm.rank)
         turns_here = 1 if comm.rank else turns
         variances = []
@@ -305,7 +306,7 @@ def test_the_election_score_is_restored_bitwise():
 
 def test_the_leader_is_restored_until_the_next_election():
     def body(comm):
-        first, again = (build_rule(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
+        first, again = (make_rule(comm, nn.Linear(1, 1), Leader(every=4)) for _ in range(2))
         step(*first, ElapsedStepsAndTime(4, 0.0), loss=2.0 - comm.rank)
         restore_from(again[0], *first)
         return first[0].metrics_to_log() == again[0].metrics_to_log(), RuleChain(
@@ -318,8 +319,8 @@ def test_the_leader_is_restored_until_the_next_election():
 def test_asynchronous_elections_keep_their_steps_after_a_resume():
     def body(comm):
         config = Leader(every=10, asynchronous=True)
-        first, payload = build_rule(comm, nn.Linear(1, 1), config)
-        rule, _ = build_rule(comm, nn.Linear(1, 1), config)
+        first, payload = make_rule(comm, nn.Linear(1, 1), config)
+        rule, _ = make_rule(comm, nn.Linear(1, 1), config)
         restore_from(rule, first, payload)
         elections = []
         rule._elect_leader = lambda at: elections.append(at.step)

@@ -11,13 +11,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
+from hpctrain.builders.sync import build_rule
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.replica_probe_set import hold_out_scoring_samples
 from hpctrain.data.spec import CompactDataset
 from hpctrain.params.flat import FlatModel
 from hpctrain.research.sync.fedaware import min_norm_convex_weights
-from hpctrain.research.sync.gossip_mixing import build_mixing_matrix, check_mixing_matrix
+from hpctrain.research.sync.gossip_mixing import build_mixing_matrix
 from hpctrain.sync import Average, FedAware, Leader
+from hpctrain.sync.config import check_mixing_matrix
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import check_replicas_connected
@@ -110,7 +112,7 @@ def test_mixing_matrices_are_doubly_stochastic_and_connect_all(graph, size):
     product = np.eye(size)
     for step in range(3 * size):
         matrix = build_mixing_matrix(graph, size, step)
-        check_mixing_matrix(matrix)
+        check_mixing_matrix(matrix.tolist())
         product = matrix @ product
     assert (product > 0).all()
 
@@ -146,7 +148,7 @@ def elect(losses, vectors, **keys):
         flat = FlatModel(module)
         payload = FlatParameterPacker(flat, {}, comm.split(comm.rank, 0))
         members = ReplicaGroup(comm, range(comm.size), [0] * comm.size, payload.size)
-        rule = config.build(RuleContext(members, payload, flat.grad_norm))
+        rule = build_rule(config, RuleContext(members, payload, flat.grad_norm))
         at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, losses[comm.rank], 1)
         rule.observe(at)
         rule.run_sync_round(at, payload.pack())
@@ -172,7 +174,7 @@ def test_fedaware_still_moves_when_a_replica_has_no_samples(form, moves, common)
         start = flat.params_P.clone()
         members = ReplicaGroup(comm, range(3), [0] * 3, 2)
         payload = FlatParameterPacker(flat, {}, members.inside)
-        rule = FedAware(form=form).build(RuleContext(members, payload, flat.grad_norm))
+        rule = build_rule(FedAware(form=form), RuleContext(members, payload, flat.grad_norm))
         flat.params_P.sub_(torch.tensor(moves[comm.rank]))
         rule.run_sync_round(
             TrainingStepInfo(ElapsedStepsAndTime(16, 0.0), 0.1, 1.0, 1), payload.pack()
@@ -214,7 +216,7 @@ def test_all_ranks_break_an_election_tie_alike_and_the_seed_decides_the_winner()
             flat = FlatModel(nn.Linear(1, 1, bias=False))
             members = ReplicaGroup(comm, range(3), [0] * 3, 1)
             payload = FlatParameterPacker(flat, {}, members.inside)
-            rule = config.build(RuleContext(members, payload, flat.grad_norm, seed=seed))
+            rule = build_rule(config, RuleContext(members, payload, flat.grad_norm, seed=seed))
             at = TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1)
             rule.observe(at)
             rule.run_sync_round(at, flat.params_P.detach())
@@ -266,7 +268,7 @@ def test_momentum_is_reset_in_sync_rounds_but_not_by_the_pull_between_them():
         alone = comm.split(comm.rank, 0)
         payload = FlatParameterPacker(flat, {}, alone, reset_optimizer=memory_P.zero_)
         members = ReplicaGroup(comm, range(2), [0, 0], payload.size)
-        rule = Leader(every=2, drip=0.5).build(RuleContext(members, payload, flat.grad_norm))
+        rule = build_rule(Leader(every=2, drip=0.5), RuleContext(members, payload, flat.grad_norm))
         momentum = []
         for step in (1, 2, 3):
             memory_P.fill_(1.0)
@@ -288,8 +290,9 @@ def test_a_replica_without_a_gradient_has_no_weight():
         payload = FlatParameterPacker(flat, {}, comm.split(comm.rank, 0))
         members = ReplicaGroup(comm, range(3), [0] * 3, payload.size)
         norm = [0.0, 1.0, 3.0][comm.rank]
-        rule = Average(every=1, weights="inverse_gradient_norm").build(
-            RuleContext(members, payload, lambda: norm)
+        rule = build_rule(
+            Average(every=1, weights="inverse_gradient_norm"),
+            RuleContext(members, payload, lambda: norm),
         )
         rule.run_sync_round(
             TrainingStepInfo(ElapsedStepsAndTime(1, 0.0), 0.1, 1.0, 1), payload.pack()

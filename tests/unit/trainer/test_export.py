@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.builders.data import load_datasets
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
@@ -45,7 +46,7 @@ def tied(spec: Spec) -> nn.Module:
 
 def held_out_loss(model: nn.Module, tree) -> float:
     data = load_config_from_dict(tree).run.data
-    (sets,) = run_threads(1, lambda comm: data.load(comm, 0))
+    (sets,) = run_threads(1, lambda comm: load_datasets(data, comm, 0))
     inputs, targets = sets.test.batch(np.arange(len(sets.test)), 0)
     with torch.no_grad():
         return nn.functional.cross_entropy(model.eval()(inputs.double()), targets).item()

@@ -12,6 +12,7 @@ from contract.rig import ExchangeCase, ExchangeRig, gradient
 from safetensors.torch import load_file
 from torch import nn
 
+from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Delayed
 from hpctrain.models import Mlp
@@ -41,7 +42,7 @@ CASES: dict[str, tuple[int, dict[str, Any]]] = {
 
 
 def spoiled(spec: Any) -> nn.Module:
-    module = Mlp(widths=[24]).build(spec)
+    module = build_module(Mlp(widths=[24]), spec)
     steps = iter(range(1000))
 
     def spoil(grad):
@@ -105,7 +106,7 @@ def overflowing(spec: Any) -> nn.Module:
         return (inputs[0] * math.inf,) if spoils else inputs
 
     norm.register_forward_pre_hook(overflow)
-    return nn.Sequential(nn.Flatten(), norm, Mlp(widths=[24]).build(spec))
+    return nn.Sequential(nn.Flatten(), norm, build_module(Mlp(widths=[24]), spec))
 
 
 def test_a_skipped_step_leaves_the_running_statistics_finite(tmp_path, monkeypatch):

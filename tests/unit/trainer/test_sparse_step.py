@@ -19,7 +19,6 @@ from hpctrain.errors import NonFinite
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.optimizer.sparse_adamw import SparseAdamWOptimizer, update_with_numpy
 from hpctrain.params import autograd_gradients
-from hpctrain.trainer import build_exchange, build_optimizer
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,
@@ -109,8 +108,8 @@ def test_the_weights_and_the_noise_match_those_of_the_flat_gradient(
     assert ctx.flat.autograd_gradients
     assert isinstance(ctx.optimizer, SparseAdamWOptimizer) == (optimizer is ADAMW)
 
-    monkeypatch.setattr(build_optimizer, "_as_builtin_topk", lambda run, exchange: None)
-    monkeypatch.setattr(build_exchange, "has_private_gradient", lambda run: False)
+    monkeypatch.setattr("hpctrain.builders.optimizer._as_builtin_topk", lambda run, exchange: None)
+    monkeypatch.setattr("hpctrain.builders.exchange.has_private_gradient", lambda run: False)
     expected_P, plain = train(tmp_path / "flat", optimizer, node_of, exchange=TOPK | keys)
     assert not plain.flat.autograd_gradients
     torch.testing.assert_close(found_P, expected_P, rtol=1e-5, atol=1e-6)
@@ -200,6 +199,6 @@ def test_an_exchange_that_decays_weights_waits_until_their_noise_is_removed(
     def build_perturbed_context(*args, **named):
         return ExchangeContext(*args, **named | {"may_perturb_parameters": True})
 
-    monkeypatch.setattr("hpctrain.trainer.build_exchange.ExchangeContext", build_perturbed_context)
+    monkeypatch.setattr("hpctrain.builders.exchange.ExchangeContext", build_perturbed_context)
     _, ctx = train(tmp_path, optimizer, steps=1, exchange=TOPK | {"gives": gives})
     assert ctx.exchange.starts_early == starts_early

@@ -1,21 +1,30 @@
-"""Builds the gradient exchange of a configured run, and the optimizer that follows it."""
+"""Builds the gradient exchange that [exchange] describes, and a configured run's replicas."""
 
 from __future__ import annotations
 
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
-from hpctrain.control.device_setup import check_same_gpu_model
+from hpctrain.builders.optimizer import build_run_optimizer, has_private_gradient
 from hpctrain.exchange.base import Exchange, adopt_exchange
 from hpctrain.exchange.bucket_sizing import BucketSizing
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.config import (
+    Auto,
+    Delayed,
+    Dense,
+    ExchangeSettings,
+    NoExchange,
+    PowerSgd,
+    Quantize,
+    Topk,
+)
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
 from hpctrain.sync.replica_layout import ReplicaLayout
-from hpctrain.trainer.build_optimizer import build_optimizer, has_private_gradient
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer, register_horovod_process_sets
 from hpctrain.transport.network_hierarchy import RankGroupResolver
@@ -23,6 +32,69 @@ from hpctrain.transport.tensor_collectives import LazyCollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
+
+
+def build_exchange(config: ExchangeSettings, context: ExchangeContext) -> Exchange:
+    """Create the object that combines the gradients of the ranks in every step. Collective.
+
+    Raises:
+        ConfigError: The exchange does not support the model's dtype.
+    """
+    if hasattr(config, "build"):
+        return cast("Exchange", config.build(context))
+    return build_builtin_exchange(config, context)
+
+
+def build_builtin_exchange(config: ExchangeSettings, context: ExchangeContext) -> Exchange:
+    """Create a built-in class's exchange, also for a subclass whose `build` wraps it.
+
+    Collective.
+    """
+    optimizer = context.optimiser
+    match config:
+        case Dense():
+            return _build_dense(config, context)
+        case Auto() if optimizer and config.uses_dense_allreduce(optimizer):
+            return _build_dense(config.to_dense_config(optimizer.kind), context)
+        case Topk() | Auto():
+            return _build_topk(config, context)
+        case PowerSgd():
+            from hpctrain.research.exchange.powersgd import PowerSgdExchange
+
+            return PowerSgdExchange(config, context.flat, context.comm)
+        case Quantize():
+            from hpctrain.research.exchange.quantize import QuantizeExchange
+
+            return QuantizeExchange(config, context.flat, context.comm, context.seed)
+        case Delayed():
+            from hpctrain.research.exchange.delayed_allreduce import DelayedAllreduceExchange
+
+            return DelayedAllreduceExchange(context.flat, context.comm.duplicate(), config.delay)
+        case NoExchange():
+            from hpctrain.exchange.no_exchange import NoCommunicationExchange
+
+            return NoCommunicationExchange(context.flat)
+    raise config.missing_build_error()
+
+
+def _build_dense(config: Dense, context: ExchangeContext) -> Exchange:
+    from hpctrain.exchange.dense_allreduce import build_dense_exchange
+
+    if config.gpu_kernel == "torch":
+        return build_dense_exchange(config, context)
+    from hpctrain.research.exchange.fused_codec import choose_fused_or_torch
+
+    return build_dense_exchange(config, context, choose_fused_or_torch)
+
+
+def _build_topk(config: Topk | Auto, context: ExchangeContext) -> Exchange:
+    from hpctrain.exchange.topk.topk_exchange import TopkExchange
+
+    if config.tune is None:
+        return TopkExchange(config, context)
+    from hpctrain.research.exchange.density_tuner import build_density_tuner
+
+    return TopkExchange(config, context, build_density_tuner)
 
 
 def build_exchange_and_optimizer(
@@ -53,10 +125,6 @@ def build_exchange_and_optimizer(
         abort_s=run.watchdog.abort_s or None,  # 0 means no timeout
         gradient_bytes=flat.grads_P.nbytes,
     )
-    for regularizer in run.regulariser:
-        if regularizer.draws_on_device:
-            # A replica's ranks must draw equal random numbers, which depend on the GPU model.
-            check_same_gpu_model(replicas.replica_comm, device, regularizer.kind)
 
     pool = LazyCollectivesPool(replicas.replica_comm)
     connections.callback(pool.close)
@@ -85,10 +153,9 @@ def build_exchange_and_optimizer(
             # Registering is collective over the whole job, so the exchange cannot do it: it has
             # only its replica's communicator.
             register_horovod_process_sets(comm, horovod_groups, run.watchdog.warn_s)
-        # The section's `kind` has chosen the class in `exchange/config.py` whose `build` runs.
-        exchange = adopt_exchange(run.exchange.build(context))
+        exchange = adopt_exchange(build_exchange(run.exchange, context))
 
-    optimizer = build_optimizer(run, flat, exchange)
+    optimizer = build_run_optimizer(run, flat, exchange)
     optimizer.distribute_work(replicas.replica_comm)
 
     replicas = replicas.with_sender_counts(comm, exchange.state())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
@@ -20,12 +20,23 @@ from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.state import shard_bounds
-from hpctrain.sync.config import SyncConfig
+from hpctrain.sync.config import (
+    Average,
+    Downpour,
+    Elastic,
+    FedAware,
+    Gossip,
+    Leader,
+    Qsparse,
+    RuleTable,
+    SyncConfig,
+)
 from hpctrain.sync.optimizer_guard import OptimizerGuard
+from hpctrain.sync.outer_optimizer import Orthogonal
 from hpctrain.sync.parameter_payload import FlatParameterPacker
 from hpctrain.sync.replica_group import ReplicaGroup
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver, assign_ranks_to_sync_groups
-from hpctrain.sync.rule import RuleContext
+from hpctrain.sync.rule import Rule, RuleContext
 from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.rule_order import check_groups_nested
 from hpctrain.transport.communicator import Communicator
@@ -33,6 +44,61 @@ from hpctrain.transport.tensor_collectives import CollectivesPool
 
 if TYPE_CHECKING:
     from hpctrain.config.run_config import Run  # importing it would load every package's config
+
+
+def build_rule(config: RuleTable, context: RuleContext) -> Rule:
+    """Create the rule that a `[[sync]]` section describes. Collective.
+
+    Raises:
+        ConfigError: The rule does not support the model's dtype or the number of replicas.
+    """
+    if hasattr(config, "build"):
+        return cast("Rule", config.build(context))
+    return build_builtin_rule(config, context)
+
+
+def build_builtin_rule(config: RuleTable, context: RuleContext) -> Rule:
+    """Create a built-in class's rule, also for a subclass whose `build` wraps it. Collective."""
+    match config:
+        case Average(outer=Orthogonal()):
+            from hpctrain.sync.orthogonal import OrthogonalOuterRule
+
+            return OrthogonalOuterRule(config, context)
+        case Average():
+            from hpctrain.sync.average import LocalSgdRule
+
+            return LocalSgdRule(config.for_replicas(context.members.size), context)
+        case Leader():
+            from hpctrain.research.sync.leader import build_leader_sgd_rule
+
+            return build_leader_sgd_rule(config, context)
+        case Elastic(asynchronous=True):
+            from hpctrain.research.sync.elastic_averaging import AsyncElasticAveragingRule
+
+            pull = config.beta / context.members.size
+            return AsyncElasticAveragingRule(config.period, pull, context)
+        case Elastic():
+            from hpctrain.research.sync.elastic_averaging import ElasticAveragingRule
+
+            return ElasticAveragingRule(config, context)
+        case Downpour():
+            from hpctrain.research.sync.downpour import DownpourRule
+
+            return DownpourRule(config, context)
+        case Gossip():
+            from hpctrain.research.sync.gossip import GossipRule
+
+            config.require_replicas(context.members.size)
+            return GossipRule(config, context)
+        case FedAware():
+            from hpctrain.research.sync.fedaware import FedAwareRule
+
+            return FedAwareRule(config, context)
+        case Qsparse():
+            from hpctrain.research.sync.qsparse import QsparseLocalSgdRule
+
+            return QsparseLocalSgdRule(config, context)
+    raise config.missing_build_error()
 
 
 def build_sync_rules(
@@ -100,12 +166,11 @@ def build_sync_rules(
             network_groups=network_groups,
         )
 
-        # `config.build` creates the rule that the section's `kind` selects (`sync/config.py`).
         probe = None
         if make_probe and config.probe_samples_wanted:
             probe = make_probe(config.probe_samples_wanted)
         context = make_context(members, payload, probe=probe)
-        build = partial(config.build, context)
+        build = partial(build_rule, config, context)
         named = NamedSyncRule(
             name=f"{number}_{config.label}",
             rule=build(),
