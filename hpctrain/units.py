@@ -1,8 +1,9 @@
-"""Formatting and parsing of byte sizes, durations and node-hour budgets."""
+"""Formatting and parsing of byte sizes, durations, node-hour budgets and lists of names."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from math import isnan
 from typing import overload
 
@@ -149,6 +150,12 @@ def parse_duration_option(option: str, text: str | float) -> float:
         return parse_duration_s(text)
     except ValueError as error:
         raise UsageError(f"{option} {text}: {error}") from None
+
+
+def join_truncated(names: Sequence[object], shown: int = 4) -> str:
+    """Join the first `shown` names with commas, and append "and N more" for the rest."""
+    suffix = f" and {len(names) - shown:,} more" if len(names) > shown else ""
+    return ", ".join(map(str, names[:shown])) + suffix
 
 
 def _choose_byte_unit(n_bytes: float, step: int, names: tuple[str, ...]) -> tuple[str, int]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from hpctrain.config.toml_read import parse_toml
+from hpctrain.config.toml_read import iter_strings, parse_toml
 from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.runs.checkpoint.manifest import MANIFEST_FILE
@@ -120,10 +120,10 @@ class _ProtectedFiles:
         for key, value in data.items():
             # Other texts, such as class names, may look like patterns.
             takes_patterns = key.endswith(("train", "test", "inputs", "targets", "args"))
-            for name in _iter_texts(value):
+            for name in iter_strings(value):
                 if takes_patterns or not is_pattern(Path(name)):
                     self._add(name, data_bases, f"the data of {owner}", self._matches)
-        for name in _iter_texts(tree.get("model", {})):
+        for name in iter_strings(tree.get("model", {})):
             for path in (base / os.path.expanduser(name) for base in bases):
                 for weights in (path, path / "model.safetensors"):
                     self._files.setdefault(weights, f"the initial model of {owner}")
@@ -147,16 +147,6 @@ class _ProtectedFiles:
         if file.suffix in _SOURCE_SUFFIXES:
             return "may be a run's configuration or code"
         return "the run's own code may read it" if self._has_unknown_data else ""
-
-
-def _iter_texts(value: Any) -> Iterator[str]:
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict):
-        yield from _iter_texts([*value.values()])
-    elif isinstance(value, list):
-        for item in value:
-            yield from _iter_texts(item)
 
 
 def _find_same_file(file: Path, roles: dict[Path, str]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -211,3 +211,14 @@ def find_key_line(text: str, key: Sequence[str | int]) -> int:
         # Go on with the enclosing section, unless the key may be in the part that was cut off.
         key = key[:-1] if len(text) <= _SEARCH_CHARACTERS else ()
     return 0
+
+
+def iter_strings(value: object) -> Iterator[str]:
+    """Yield the strings of a TOML value, at any depth."""
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict):
+        yield from iter_strings(list(value.values()))
+    elif isinstance(value, list):
+        for item in value:
+            yield from iter_strings(item)

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from hpctrain.transport.topology import Topology, format_ranks
+from hpctrain.units import join_truncated
 
 WINDOW_STEPS = 25
 """The number of steps that one `RankSpeed` covers."""
@@ -124,9 +125,8 @@ class SlowNodeDetector:
         for rank in ranks:
             by_host.setdefault(self._topology.hosts[rank], []).append(rank)
         hosts = list(by_host)[:_MAX_NAMED_NODES]
-        names = ", ".join(f"{host} ({format_ranks(by_host[host])})" for host in hosts)
-        if len(by_host) > len(hosts):
-            names += f" and {len(by_host) - len(hosts)} more"
+        described = [f"{host} ({format_ranks(slow)})" for host, slow in by_host.items()]
+        names = join_truncated(described, _MAX_NAMED_NODES)
         advice = "Check its devices for throttling and other programs, and how it reads its data"
         if self._topology.n_nodes > 1:
             advice += f", or resume without it: sbatch --exclude={','.join(hosts)}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -33,9 +33,3 @@ class Finding:
 def max_severity(findings: Iterable[Finding]) -> Severity:
     """Return the worst severity among diagnostic results, or "ok" if there are none."""
     return max((finding.level for finding in findings), key=SEVERITIES.index, default="ok")
-
-
-def join_truncated(names: Sequence[str], shown: int = 4) -> str:
-    """Join the first `shown` names with commas, and append "and N more" for the rest."""
-    suffix = f" and {len(names) - shown} more" if len(names) > shown else ""
-    return ", ".join(names[:shown]) + suffix

@@ -14,12 +14,13 @@ from dataclasses import dataclass
 from functools import partial
 from statistics import median
 
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.system_info import Facts
 from hpctrain.errors import BackendError
 from hpctrain.transport import nccl_network
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.topology import format_ranks
+from hpctrain.units import join_truncated
 
 SLOW_FRACTION = 0.8
 """Fraction of the median speed below which a GPU is reported as slow."""

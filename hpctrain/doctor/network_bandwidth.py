@@ -14,10 +14,10 @@ from statistics import median
 
 import numpy as np
 
-from hpctrain.doctor.check_result import Finding, Severity, join_truncated
+from hpctrain.doctor.check_result import Finding, Severity
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import format_duration, format_memory
+from hpctrain.units import format_duration, format_memory, join_truncated
 
 SIZES_BYTES = (8, 1 << 20, 4 << 20)
 _BUDGET_S = 0.1

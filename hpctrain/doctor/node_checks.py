@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, SHARED_FILESYSTEMS
 from hpctrain.doctor.system_info import Facts, FilesystemInfo
 from hpctrain.host.open_files import estimate_open_files
@@ -16,7 +16,7 @@ from hpctrain.transport.topology import (
     format_int_ranges,
     format_ranks,
 )
-from hpctrain.units import format_memory
+from hpctrain.units import format_memory, join_truncated
 
 _MIN_SHM_BYTES = 65 << 20  # just above Docker's default of 64 MiB
 _MIN_TMP_BYTES = 256 << 20

@@ -6,9 +6,10 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from hpctrain.compress.numba_fallback import INT4, REMEDY
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.topology import format_count_with_noun, format_ranks
+from hpctrain.units import join_truncated
 
 _MAX_SHOWN_ERRORS = 3
 _MUST_AGREE = ("hpctrain", "git", "python", "torch", "numpy", "mpi4py", "horovod")

@@ -10,12 +10,12 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from statistics import median
 
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.filesystem_type import MEMORY_FILESYSTEMS, get_filesystem_info
 from hpctrain.doctor.system_info import FilesystemInfo
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.transport.communicator import Communicator
-from hpctrain.units import format_duration, format_memory
+from hpctrain.units import format_duration, format_memory, join_truncated
 
 _SMALL_BYTES = 4 << 10
 _BIG_BYTES = 4 << 20

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from rich.tree import Tree
 
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
 from hpctrain.doctor.system_info import Facts
 from hpctrain.transport.network_hierarchy import (
     HardwareHierarchy,
@@ -20,6 +20,7 @@ from hpctrain.transport.topology import (
     format_int_ranges,
     format_ranks,
 )
+from hpctrain.units import join_truncated
 
 _MAX_DRAWN_NODES = 32
 _EDGE_NODES = 4

@@ -9,7 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hpctrain.config.toml_read import parse_override_value, parse_toml, read_config_text
+from hpctrain.config.toml_read import (
+    iter_strings,
+    parse_override_value,
+    parse_toml,
+    read_config_text,
+)
 from hpctrain.errors import ConfigError
 from hpctrain.launch.download_dirs import existing_download_dirs
 
@@ -93,7 +98,7 @@ def _paths_in_arguments(argv: Sequence[str], work_dir: Path) -> Iterator[str]:
         value = re.sub(r"^([\w.+ -]+=)+", "", argument)  # drops `--data=` or `--set=data.root=`
         if option == "--set":
             with suppress(ConfigError):  # the run itself reports an invalid override
-                yield from _strings_in(parse_override_value(value.strip(), option))
+                yield from iter_strings(parse_override_value(value.strip(), option))
         elif option in ("--out", "--resume"):
             yield from _paths_in_config(work_dir / os.path.expanduser(value) / "config.toml")
         elif value.endswith(".toml"):
@@ -116,15 +121,4 @@ def _paths_in_config(config: Path, visited: tuple[Path, ...] = ()) -> Iterator[s
     if isinstance(base, str) and config.resolve() not in visited:
         base_file = config.parent / os.path.expanduser(base)
         yield from _paths_in_config(base_file, (*visited, config.resolve()))
-    yield from _strings_in(tree)
-
-
-def _strings_in(value: object) -> Iterator[str]:
-    """Yield the strings of a TOML value, at any depth."""
-    if isinstance(value, str):
-        yield value
-    elif isinstance(value, dict):
-        yield from _strings_in(list(value.values()))
-    elif isinstance(value, list):
-        for item in value:
-            yield from _strings_in(item)
+    yield from iter_strings(tree)

@@ -7,7 +7,8 @@ import statistics
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from hpctrain.doctor.check_result import Finding, join_truncated
+from hpctrain.doctor.check_result import Finding
+from hpctrain.units import join_truncated
 from hpctrain.verify import unsaved_state_report
 from hpctrain.verify.resume_test_job import ResumeJobTrace, ResumeStepRecord
 from hpctrain.verify.shared_names import OUTPUT_KEY

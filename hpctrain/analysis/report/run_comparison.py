@@ -22,7 +22,7 @@ from hpctrain.errors import UsageError
 from hpctrain.runs.metrics.metrics_file import format_metric
 from hpctrain.runs.text_escaping import escape_to_single_line
 from hpctrain.runs.text_table import align_columns
-from hpctrain.units import UNKNOWN, format_bytes, format_duration
+from hpctrain.units import UNKNOWN, format_bytes, format_duration, join_truncated
 
 _AFTER_KEY_DOT = re.compile(r"(?<=\.)(?=[a-z])")
 
@@ -42,8 +42,7 @@ def format_metric_value(name: str, value: float) -> str:
 
 def format_name_list(names: Sequence[str], limit: int = 20) -> str:
     """Join the first `limit` names with commas, and append how many more there are."""
-    suffix = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(map(escape_to_single_line, names[:limit])) + suffix
+    return join_truncated([escape_to_single_line(name) for name in names], limit)
 
 
 def choose_comparison_metric(histories: Sequence[RunHistory], by: str = "") -> str:

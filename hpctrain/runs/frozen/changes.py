@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from hpctrain.runs.frozen.archive import FROZEN_CODE_ENV, ArchiveError, FrozenCo
 from hpctrain.runs.frozen.config_files import read_checksum
 from hpctrain.runs.frozen.import_hooks import get_active_code
 from hpctrain.runs.size_limited_read import read_json_object, read_with_size_limit
+from hpctrain.units import join_truncated
 
 log = logging.getLogger(__name__)
 
@@ -208,13 +209,8 @@ def _format_rows(facts: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("warning", "package_changes", "packages changed between attempts:"),
     ):
         if facts.get(key):
-            rows.append((label, f"{text} {_join_names(facts[key])}"))
+            rows.append((label, f"{text} {join_truncated(facts[key], _MAX_NAMES)}"))
     return rows
-
-
-def _join_names(names: Sequence[object]) -> str:
-    rest = f" and {len(names) - _MAX_NAMES:,} more" if len(names) > _MAX_NAMES else ""
-    return ", ".join(map(str, names[:_MAX_NAMES])) + rest
 
 
 def _get_entry(table: object, key: str, kind: type) -> Any:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from hpctrain.transport.topology import format_ranks
+from hpctrain.units import join_truncated
 
 MAX_MISSED_BEATS = 4
 """Number of heartbeat intervals without a heartbeat after which a rank is unresponsive."""
@@ -169,9 +170,8 @@ def _describe_missing(
     n_shown = _MAX_LINES if len(ordered) <= _MAX_LINES else _MAX_LINES - 1
     for ranks in ordered[:n_shown]:
         names = list(dict.fromkeys(hosts[rank] for rank in ranks))
-        more = f" and {len(names) - _MAX_HOSTS} more" if len(names) > _MAX_HOSTS else ""
         state = _describe_state([heartbeats[rank] for rank in ranks], silent[ranks[0]])
-        yield f"{prefix}{format_ranks(ranks)} ({', '.join(names[:_MAX_HOSTS])}{more}) {state}"
+        yield f"{prefix}{format_ranks(ranks)} ({join_truncated(names, _MAX_HOSTS)}) {state}"
     if others := ordered[n_shown:]:
         yield f"{prefix}{sum(map(len, others))} more ranks at {len(others)} other places"
 
