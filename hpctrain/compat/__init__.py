@@ -1,1 +1,0 @@
-"""Compatibility with the supported versions of PyTorch, and with earlier releases of hpctrain."""
