@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
+from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.loader import config_json_schema
-from hpctrain.config_base import SECTION_ALIASES
 from reference import markdown as md
 
 Schema = Mapping[str, Any]
@@ -42,7 +42,6 @@ SECTIONS = {
     "watchdog": ("The detection of hangs", "guides/troubleshooting"),
 }
 """The subject of each section, and the page that explains it."""
-_SPELLINGS = {name: alias for alias, name in SECTION_ALIASES.items()} | {"quantise": "quantize"}
 _RESEARCH_KINDS = {
     *("Leader", "Elastic", "Downpour", "Gossip", "FedAware", "Qsparse", "SparseLoCo"),
     *("PowerSgd", "Quantize", "Delayed"),
@@ -91,7 +90,7 @@ def describe_kind(docstring: str) -> str:
 
 def _label(name: str, key: Schema) -> str:
     """Return a section's header in TOML, such as [[sync]]."""
-    spelled = ".".join(_SPELLINGS.get(part, part) for part in name.split("."))
+    spelled = ".".join(map(printed_spelling, name.split(".")))
     return f"[[{spelled}]]" if key.get("type") == "array" else f"[{spelled}]"
 
 
@@ -99,7 +98,7 @@ def _kind_heading(label: str, kind: Schema) -> str:
     is_function = "args" in kind["properties"] and not label.strip("[").startswith("optimizer")
     custom = f"package.module:{'function' if is_function else 'Class'}"
     name = kind["properties"]["kind"].get("const", custom)
-    return f'{label} kind = "{_SPELLINGS.get(name, name)}"'
+    return f'{label} kind = "{printed_spelling(name)}"'
 
 
 def _kinds(key: Schema) -> list[Schema]:
