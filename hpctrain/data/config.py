@@ -211,8 +211,8 @@ class ItemSource(Source):
     for every seed.
     """
     split_in_memory: bool = False
-    """Split more than ten million samples like fewer, by a permutation in memory. It takes 17 bytes
-    per sample on every rank, and holds out other samples. A resumed run keeps true.
+    """Split by a permutation in memory even above ten million samples. That takes 17 bytes per
+    sample on every rank, and holds out other samples. A resumed run keeps true.
     """
     _is_for_built_in_model: bool = PrivateAttr(default=False)
 
