@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from hpctrain.batch.policy import DecisionFacts, StepTimes
+from hpctrain.noise.noise_formatting import sample_efficiency
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 
 if TYPE_CHECKING:
@@ -32,20 +33,10 @@ Bounds = dict[str, float]
 """Limits on the batch size, by name."""
 
 
-def statistical_efficiency(batch: float, b_s: float) -> float:
-    """Return the training progress per sample at a batch size, relative to batch size 1.
-
-    The result is in (0, 1]. `b_s` is B_S, the gradient noise scale plus 1.
-
-    Pure.
-    """
-    return 1.0 / (1.0 + (batch - 1.0) / b_s)
-
-
 def compute_goodput(batch: float, b_s: float, times: StepTimes) -> float:
     """Return the goodput: samples per second times statistical efficiency. Pure."""
     step_s = times.fixed_s + times.per_sample_s * batch
-    return batch / step_s * statistical_efficiency(batch, b_s)
+    return batch / step_s * sample_efficiency(b_s, batch)
 
 
 def optimal_batch_size(b_s: float, times: StepTimes) -> float:
@@ -187,7 +178,7 @@ def select_batch_size(
     low, point, high = b_s
     smaller = [size for size in sizes if size < batch]
     if smaller and batch > max_efficient_batch_size(high, floor):
-        share = format_percent(statistical_efficiency(batch, point))
+        share = format_percent(sample_efficiency(point, batch))
         reason = f"efficiency is {share} at {batch}, less than {format_percent(floor)}"
         return smaller[-1], relative_goodput_gain(smaller[-1], batch, point, times), reason
     limit = max(max_efficient_batch_size(point, floor), batch)

@@ -30,6 +30,7 @@ from hpctrain.data.sources.csv_sniffer import (
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
+from hpctrain.units import join_truncated
 
 if TYPE_CHECKING:
     from hpctrain.data.config import NamedColumns
@@ -177,7 +178,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
                     f"{path}: with a column for each category of {name} there are more than "
                     f"{MAX_COLUMNS:,} inputs, the limit; name some columns in data.leave_out"
                 )
-            texts[name] = f"{_join_at_most(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
+            texts[name] = f"{join_truncated(vocab[name], _LISTED_CATEGORIES)}: 0 or 1 each"
             if new := sorted({*column.iloc[test].unique()} - {*vocab[name]}):
                 texts[name] += f"; in validation also {', '.join(new)[:80]}: 0 everywhere"
             if text := categorical.describe_unlisted_rows(name, column.iloc[train], vocab[name]):
@@ -426,7 +427,7 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     for kind, counts in (("empty cells", empty.sum()), ("infinite values", infinite.sum())):
         affected = [f"{name} ({count:,})" for name, count in counts.items() if count]
         if affected:
-            findings.append(f"{kind} in {_join_at_most(affected, _MAX_LISTED)}")
+            findings.append(f"{kind} in {join_truncated(affected, _MAX_LISTED)}")
     causes = " and ".join(findings)
     hint = ""
     if config.options.get("keep_default_na", True) and empty[text_columns].any(axis=None):
@@ -691,17 +692,11 @@ def _standardize_columns(
     return (values_ND - mean_D) / std_D, stats
 
 
-def _join_at_most(names: list[str], count: int) -> str:
-    """Join the first `count` names with commas, and append how many more there are."""
-    suffix = f" and {len(names) - count:,} more" if len(names) > count else ""
-    return ", ".join(names[:count]) + suffix
-
-
 def _summarize_columns(
     inputs: list[str], texts: dict[str, str], targets: list[str], left_out: list[str]
 ) -> str:
     """Format a one-line summary of the target, input and unused columns."""
     labels = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
-    text = f"{_join_at_most(targets, _MAX_LISTED)} from {_join_at_most(labels, _MAX_LISTED)}"
+    text = f"{join_truncated(targets, _MAX_LISTED)} from {join_truncated(labels, _MAX_LISTED)}"
     left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

@@ -15,10 +15,10 @@ from hpctrain.batch.scaling_efficiency import (
     compute_goodput,
     max_efficient_batch_size,
     optimal_batch_size,
-    statistical_efficiency,
 )
 from hpctrain.batch.step_time_model import StepTimeEstimator
 from hpctrain.builders.batch import build_policy
+from hpctrain.noise.noise_formatting import sample_efficiency
 from tests.support.batch_inputs import (
     make_inputs,
     make_noise,
@@ -55,12 +55,12 @@ def test_efficiency_is_adascales_gain_over_its_scale(batch, b_s):
     """r/S for base batch 1, with mu2 = 1, s2 = B_S - 1, S = batch."""
     s2, mu2 = b_s - 1.0, 1.0
     gain = (s2 + mu2) / (s2 / batch + mu2)
-    assert statistical_efficiency(batch, b_s) == pytest.approx(gain / batch)
+    assert sample_efficiency(b_s, batch) == pytest.approx(gain / batch)
 
 
 @given(st.floats(1.0, 1e6), st.floats(0.01, 0.99))
 def test_the_largest_efficient_batch_size_has_exactly_the_minimum_efficiency(b_s, floor):
-    assert statistical_efficiency(max_efficient_batch_size(b_s, floor), b_s) == pytest.approx(floor)
+    assert sample_efficiency(b_s, max_efficient_batch_size(b_s, floor)) == pytest.approx(floor)
 
 
 def test_candidate_sizes_are_powers_of_two_of_the_start_within_the_bounds():
@@ -276,7 +276,7 @@ def simulated_s(policy, line, *, s2=500.0, target=1e-3, limit=200_000):
         batch = policy.decide(make_inputs(step, samples=samples, **known)).batch_global
         seconds += line.fixed_s + line.per_sample_s * batch
         samples += batch
-        mu2 *= math.exp(-2e-5 * batch * statistical_efficiency(batch, b_s))
+        mu2 *= math.exp(-2e-5 * batch * sample_efficiency(b_s, batch))
         if mu2 <= end:
             return seconds
     raise AssertionError("the target was not reached")

@@ -96,7 +96,7 @@ def test_ranks_at_the_same_place_share_a_line() -> None:
     stall = diagnose(WAITS, *[BUSY] * 1020, replace(BUSY, at="data.py:5 read"), BUSY, BUSY)
     assert stall.message.splitlines()[2:] == [
         "  missing: rank 1021 (host1021) in compute of step 12 for 66 s, at data.py:5 read",
-        "  missing: ranks 1-1020, 1022-1023 (host1, host2, host3 and 1019 more) in compute of "
+        "  missing: ranks 1-1020, 1022-1023 (host1, host2, host3 and 1,019 more) in compute of "
         "step 12 for 66 s, at model.py:3 forward",
     ]
 
