@@ -83,7 +83,8 @@ def _read_checkpoint(folder: Path) -> dict[int, RankState]:
         for part, content in index["parts"].items()
         for name, value in content["counters"].items()
     }
-    replicated = load_file(folder / "replicated.safetensors")
+    common_file = folder / "replicated.safetensors"  # replicas may have no tensor in common
+    replicated = load_file(common_file) if common_file.exists() else {}
     ranks = {}
     for rank in range(index["size"]):
         own = load_file(folder / f"rank-{rank:05d}.safetensors")
