@@ -81,13 +81,14 @@ def measure_start_up():
 
 TIME_LOADING = """
 import json, sys, time, torch
+from hpctrain.builders.data import load_datasets
 from hpctrain.data import ArrayFiles
 from hpctrain.transport.threads import run_threads
 
 for line in sys.stdin:
     config = ArrayFiles(**json.loads(line))
     started = time.perf_counter()
-    (data,) = run_threads(1, lambda comm: config.load(comm, 0))
+    (data,) = run_threads(1, lambda comm: load_datasets(config, comm, 0))
     seconds = time.perf_counter() - started
     data.close()
     print(seconds, flush=True)

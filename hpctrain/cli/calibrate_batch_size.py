@@ -53,17 +53,17 @@ def calibrate(
 
     Example: mpirun -n 4 hpctrain calibrate runs/a
     """
+    from hpctrain.analysis.critical_batch_result import (
+        RESULT_FILE,
+        CriticalBatchOptions,
+        LossTolerance,
+    )
+    from hpctrain.analysis.critical_batch_search import find_critical_batch
     from hpctrain.cli.earlier_outputs import is_calibration
     from hpctrain.cli.output_files import check_output_file
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
     from hpctrain.host.launcher_env import detect_launcher_from_env
-    from hpctrain.research.analysis.critical_batch_result import (
-        RESULT_FILE,
-        CriticalBatchOptions,
-        LossTolerance,
-    )
-    from hpctrain.research.analysis.critical_batch_search import find_critical_batch
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo

@@ -56,12 +56,12 @@ def diversity(
 
     Example: mpirun -n 4 hpctrain diversity --checkpoint runs/a
     """
+    from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
+    from hpctrain.analysis.gradient_diversity_report import print_diversity_report
     from hpctrain.cli.earlier_outputs import is_diversity_result
     from hpctrain.cli.output_files import check_output_file
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
-    from hpctrain.research.analysis.gradient_diversity import measure_gradient_diversity
-    from hpctrain.research.analysis.gradient_diversity_report import print_diversity_report
     from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks

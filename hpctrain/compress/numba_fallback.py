@@ -12,7 +12,7 @@ import importlib
 import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
 from hpctrain.errors import BackendError, ConfigError, warn_user
@@ -63,12 +63,6 @@ TOPK = NumbaKernelSpec(
     main_kernel="_add_and_scan",
     min_elements=1 << 18,
     cost="makes selection and the optimizer's update take up to five times as long",
-)
-SPARSE_ROUNDS = replace(
-    TOPK,
-    module="hpctrain.research.sync.sparse_rounds_numba",
-    main_kernel="add_entries",
-    cost="makes selection take twice as long, and four times as long by chunk",
 )
 
 _fallbacks: ContextVar[dict[str, str]] = ContextVar("fallbacks")
@@ -123,8 +117,8 @@ def choose_numba_or_numpy(
 
 
 def check_kernels() -> None:
-    """Load the main kernel of each operation, or raise ConfigError. Images test numba with it."""
-    for operation in (INT4, TOPK, SPARSE_ROUNDS):
+    """Load a kernel of 4 bits and of top-k, or raise ConfigError. Images test numba with it."""
+    for operation in (INT4, TOPK):
         choose_numba_or_numpy(operation, operation.min_elements, "numba")
 
 

@@ -1,8 +1,8 @@
 """Methods for experiments and comparisons. A reader of the four main methods can skip this package.
 
-The other packages import a module here only when a `kind`, a command or a script's argument selects
-it. The configuration classes stay in `sync/config.py`, `exchange/config.py`, `batch/config.py` and
-`regularize/config.py`, and each subpackage here belongs to the layer whose name it has.
+Only `builders/` and the commands import a module here, and only when the user selects it. The
+configuration classes stay in `sync/config.py`, `exchange/config.py`, `batch/config.py` and
+`regularize/config.py`.
 
 sync/
     leader.py                   Leader SGD (Teng et al. 2019, arXiv 1905.10395)
@@ -37,7 +37,4 @@ noise/
     gradient_diversity.py       the exact gradient diversity (Yin et al. 2018, arXiv 1706.05699)
     glm.py                      its closed forms for generalized linear models
     epoch_diversity.py          DiveBatch's estimate over an epoch
-analysis/
-    critical_batch_search.py    `hpctrain calibrate` (Merrill et al. 2025, arXiv 2505.23971)
-    gradient_diversity.py       `hpctrain diversity`
 """

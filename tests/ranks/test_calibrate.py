@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from hpctrain.analysis.critical_batch_result import RESULT_FILE, CriticalBatchOptions
+from hpctrain.analysis.critical_batch_search import find_critical_batch
 from hpctrain.config.loader import load_config, load_config_from_dict
-from hpctrain.research.analysis.critical_batch_result import RESULT_FILE, CriticalBatchOptions
-from hpctrain.research.analysis.critical_batch_search import find_critical_batch
 from hpctrain.runs.checkpoint.manifest import step_folder_name
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.research.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads

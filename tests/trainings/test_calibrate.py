@@ -12,14 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.cli.main import run_command_line
-from hpctrain.config.loader import load_config, load_config_from_dict
-from hpctrain.control.stop_request import StopRequestWatcher
-from hpctrain.errors import NonFinite, UsageError
-from hpctrain.noise import noise_history
-from hpctrain.noise.grad_norms import GradNormMeter
-from hpctrain.noise.noise_scale_estimate import NoiseEstimate
-from hpctrain.research.analysis.critical_batch_result import (
+from hpctrain.analysis.critical_batch_result import (
     BatchTrialResult,
     CriticalBatchOptions,
     CriticalBatchResult,
@@ -27,7 +20,14 @@ from hpctrain.research.analysis.critical_batch_result import (
     exponential_moving_average,
     mean_loss_per_sample_block,
 )
-from hpctrain.research.analysis.critical_batch_search import find_critical_batch, lr_scale_factor
+from hpctrain.analysis.critical_batch_search import find_critical_batch, lr_scale_factor
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.control.stop_request import StopRequestWatcher
+from hpctrain.errors import NonFinite, UsageError
+from hpctrain.noise import noise_history
+from hpctrain.noise.grad_norms import GradNormMeter
+from hpctrain.noise.noise_scale_estimate import NoiseEstimate
 from hpctrain.runs.checkpoint.manifest import hash_file, step_folder_name
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.train_step import BlockingStepRunner

@@ -15,6 +15,14 @@ import pytest
 import torch
 from rich.console import Console
 
+from hpctrain.analysis.gradient_diversity import (
+    GradientDiversityReport,
+    measure_gradient_diversity,
+)
+from hpctrain.analysis.gradient_diversity_report import (
+    explain_gradient_diversity,
+    print_diversity_report,
+)
 from hpctrain.builders.models import build_module
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
@@ -22,14 +30,6 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError, DataError, NonFinite, UsageError
 from hpctrain.models import Logistic
 from hpctrain.params.flat import FlatModel
-from hpctrain.research.analysis.gradient_diversity import (
-    GradientDiversityReport,
-    measure_gradient_diversity,
-)
-from hpctrain.research.analysis.gradient_diversity_report import (
-    explain_gradient_diversity,
-    print_diversity_report,
-)
 from hpctrain.research.noise import full_dataset_diversity as census
 from hpctrain.research.noise import glm
 from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix

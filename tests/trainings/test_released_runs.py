@@ -16,11 +16,11 @@ from typing import Any
 import pytest
 
 import hpctrain
+from hpctrain.analysis.critical_batch_result import CriticalBatchOptions
+from hpctrain.analysis.critical_batch_search import find_critical_batch
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
-from hpctrain.research.analysis.critical_batch_result import CriticalBatchOptions
-from hpctrain.research.analysis.critical_batch_search import find_critical_batch
-from hpctrain.research.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads

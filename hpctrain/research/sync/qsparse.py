@@ -27,13 +27,14 @@ from __future__ import annotations
 
 import math
 import statistics
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.numba_fallback import SPARSE_ROUNDS, ChosenKernel, choose_numba_or_numpy
+from hpctrain.compress.numba_fallback import TOPK, ChosenKernel, choose_numba_or_numpy
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.errors import NonFinite
 from hpctrain.params import vector_ops
@@ -54,6 +55,12 @@ if TYPE_CHECKING:
 
 # This checkpoint key must not change, so that earlier checkpoints still load.
 _RESIDUAL_KEY = "memory"
+_SPARSE_ROUNDS = replace(
+    TOPK,
+    module="hpctrain.research.sync.sparse_rounds_numba",
+    main_kernel="add_entries",
+    cost="makes selection take twice as long, and four times as long by chunk",
+)
 
 
 def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
@@ -97,7 +104,7 @@ class QsparseLocalSgdRule(ShardedRule):
         self._kernel: ChosenKernel = "numpy"
         self._topk: TopkSelector | None = None
         if self._center_K.is_cpu and self.members.size > 1:
-            self._kernel = choose_numba_or_numpy(SPARSE_ROUNDS, self.params.size)
+            self._kernel = choose_numba_or_numpy(_SPARSE_ROUNDS, self.params.size)
             if config.chunk is None:
                 self._topk = TopkSelector(max(self.params.size, 1), kernel=self._kernel)
 

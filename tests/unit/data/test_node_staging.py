@@ -10,12 +10,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data import ArrayFiles, Digits, ImageFolder, Text
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.errors import ConfigError, DataError
-from hpctrain.research.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads

@@ -35,6 +35,8 @@ LAYERS = [
     "trainer",
     "custom_loop",
     "control",
+    "builders",
+    "research",
     "profiling",
     "config",
     "runs",
@@ -51,24 +53,20 @@ LAYERS = [
     "transport",
     "host",
     "clock",
+    "migrations",
     "state",
     "config_base",
     "atomic_file",
     "units",
     "errors",
     "redaction",
-    "compat",
     "torch_compat",
 ]
 """Folders and loose files of the package, from top to bottom: imports go down this list."""
 
-COMPAT_LAYERS = {
-    "hpctrain.compat.run_location": "runs",
-    "hpctrain.compat.stored_times": "runs",
-    "hpctrain.compat.stored_state": "state",
-    "hpctrain.compat.zero_row_finder": "exchange",
-}
-"""A module that translates stored runs belongs to the layer whose readers and types it uses."""
+COMMANDS = {"cli", "verify", "launch", "analysis", "doctor"}
+SECTIONS = ["data", "exchange", "sync", "batch", "models", "regularize", "optimizer"]
+"""The packages whose `config.py` describes a section, and which have a module in `builders/`."""
 
 LOOP_LAYERS = [
     *("track", "reconcile", "attach"),
@@ -123,9 +121,7 @@ def all_imports() -> list[Import]:
 
 
 def layer_of(dotted: str) -> str:
-    """Return a module's layer. Each subpackage of research/ is in the layer of its name."""
-    name = dotted.removeprefix("hpctrain.").removeprefix("research.")
-    return COMPAT_LAYERS.get(dotted) or name.split(".")[0]
+    return dotted.removeprefix("hpctrain.").split(".")[0]
 
 
 def module_of(file: Path) -> str:
@@ -139,10 +135,12 @@ def layering_error(statement: Import) -> str | None:
     if statement.target == "hpctrain":
         version = statement.text in ("import hpctrain", "from hpctrain import __version__")
         return None if version else "takes from the package what only its users may"
-    is_research = PACKAGE / "research" in statement.file.parents
-    if statement.target.startswith("hpctrain.research") and statement.loads and not is_research:
-        return "import research only in the function that selects it"
     importer, imported = layer_of(module_of(statement.file)), layer_of(statement.target)
+    if imported == "research" and importer not in {"research", *COMMANDS}:
+        if importer != "builders":
+            return "only builders/ and the commands know research/: ask a builder for the object"
+        if statement.loads:
+            return "import research only in the function that selects it"
     if importer == imported == "custom_loop":
         upper, lower = (
             name.split(".")[2] for name in (module_of(statement.file), statement.target)
@@ -158,7 +156,8 @@ def layering_error(statement: Import) -> str | None:
         return (
             f"{imported} stands above {importer}: imports go down (LAYERS in {Path(__file__).name})"
         )
-    if imported == "transport" and LAYERS.index(importer) > LAYERS.index("config"):
+    is_method = importer == "research" or LAYERS.index(importer) > LAYERS.index("config")
+    if imported == "transport" and is_method:
         backends = {
             f"hpctrain.transport.{name}"
             for name in ("mpi", "threads", "horovod_reducer", "nccl_reducer")
@@ -169,6 +168,7 @@ def layering_error(statement: Import) -> str | None:
 
 
 def test_modules_import_only_from_lower_layers():
+    """Imports in functions and under TYPE_CHECKING count too."""
     faults = [
         f"{statement}\n    {fault}"
         for statement in all_imports()
@@ -183,8 +183,11 @@ def test_modules_import_only_from_lower_layers():
         ("errors.py", "hpctrain.cli"),
         ("trainer/trainer.py", "hpctrain.research.batch.goodput"),
         ("research/batch/goodput.py", "hpctrain.trainer.trainer"),
-        ("compat/kept_settings.py", "hpctrain.state"),
-        ("clock.py", "hpctrain.compat.stored_config"),
+        ("research/batch/goodput.py", "hpctrain.builders.batch"),
+        ("exchange/config.py", "hpctrain.builders.exchange"),
+        ("exchange/config.py", "hpctrain.research.exchange.powersgd"),
+        ("builders/exchange.py", "hpctrain.control.device_setup"),
+        ("migrations/checkpoint.py", "hpctrain.runs.checkpoint.restore"),
         ("custom_loop/track.py", "hpctrain.trainer.trainer"),
         ("custom_loop/resume/resume_manager.py", "hpctrain.custom_loop.checks.loop_source"),
         ("data/sources/mnist_idx.py", "hpctrain.models.cnn"),
@@ -196,17 +199,40 @@ def test_modules_import_only_from_lower_layers():
         ("runs/metrics/metrics_file.py", "hpctrain.attic"),
     ],
 )
-def test_the_layering_check_detects_a_forbidden_import(file, target):
-    assert layering_error(Import(PACKAGE / file, 1, f"from {target} import anything", target))
+@pytest.mark.parametrize("loads", [True, False])
+def test_the_layering_check_detects_a_forbidden_import(file, target, loads):
+    text = f"from {target} import anything"
+    assert layering_error(Import(PACKAGE / file, 1, text, target, loads))
+
+
+def test_a_builder_may_import_research_only_lazily():
+    file, target = PACKAGE / "builders/batch.py", "hpctrain.research.batch.goodput"
+    assert layering_error(Import(file, 1, f"import {target}", target, loads=True))
+    assert not layering_error(Import(file, 1, f"import {target}", target, loads=False))
+
+
+def test_no_string_crosses_the_border_to_research():
+    """A module's name in a string could be imported without an import statement."""
+    allowed = {"builders", "research", *COMMANDS}
+    core = [file for file in FILES if layer_of(module_of(file)) not in allowed]
+    naming = {module_of(file) for file in core if "hpctrain.research" in file.read_text()}
+    assert naming == {"hpctrain.profiling.recording_limit"}  # It only recognizes stack frames.
+
+
+@pytest.mark.parametrize("section", SECTIONS)
+def test_a_section_builds_nothing_itself(section):
+    tree = ast.parse((PACKAGE / section / "config.py").read_text())
+    functions = [node.name for node in ast.walk(tree) if isinstance(node, ast.FunctionDef)]
+    assert not [name for name in functions if re.match(r"(re)?build|load|make", name)]
+    assert (PACKAGE / "builders" / f"{section}.py").exists()
 
 
 def test_there_are_no_import_cycles():
-    """TYPE_CHECKING and local imports count too. Only a config may import what it builds."""
+    """TYPE_CHECKING and local imports count too."""
     modules = {module_of(file) for file in FILES}
     below: dict[str, list[Import]] = {module: [] for module in modules}
     for statement in all_imports():
-        built = statement.file.name == "config.py" and not statement.loads
-        if statement.target in modules - {module_of(statement.file), "hpctrain"} and not built:
+        if statement.target in modules - {module_of(statement.file), "hpctrain"}:
             below[module_of(statement.file)].append(statement)
     done: set[str] = set()
 
@@ -240,21 +266,23 @@ def test_only_the_transport_package_imports_mpi4py_and_horovod():
 
 def test_every_top_level_name_has_a_layer():
     names = {file.relative_to(PACKAGE).parts[0].removesuffix(".py") for file in FILES}
-    assert names == {*LAYERS, "__init__", "research"}
+    assert names == {*LAYERS, "__init__"}
     inside = {path.stem for path in (PACKAGE / "custom_loop").glob("[!_]*")}
     assert inside == set(LOOP_LAYERS)
 
 
-def test_few_files_outside_compat_name_an_earlier_release():
-    """`compat/` translates stored runs, so that other code needs no history."""
-    number = r"(?<![\d.])0\.[1-9]\.\d"
-    phrase = (
-        r"(earlier|older|first|previous)\s+(hpctrain\s+)?release(?!s? of torch)|earlier version"
-    )
-    files = [file for file in FILES if file.parent.name != "compat"]
-    files.remove(PACKAGE / "__init__.py")  # It holds the current version.
-    naming = [file for file in files if re.search(f"(?i){number}|{phrase}", file.read_text())]
-    assert len(naming) <= 15, "\n".join(map(str, naming))
+def test_only_migrations_mention_an_earlier_release():
+    """`migrations/` translates stored files, so that other code needs no history."""
+    number = r"(?<![\w.=])0\.[1-9]\d?\.0(?!\.?\d)"
+    phrase = r"(earlier|older|first|previous)\s+(hpctrain\s+)?releases?\b(?! of torch)"
+    found = []
+    for file in [*FILES, *PACKAGE.rglob("*.sh")]:
+        if file.parent.name == "migrations":
+            continue
+        text = re.sub(r"__version__ = .*", "", file.read_text())
+        for mention in re.finditer(f"{number}|{phrase}", text, re.IGNORECASE):
+            found.append(f"{file.relative_to(ROOT)}: {mention[0]}")
+    assert not found, "\n".join(["", *found])
 
 
 def test_functions_are_short():
@@ -327,29 +355,6 @@ def test_the_training_loop_never_branches_on_a_methods_kind(name):
         if isinstance(node, ast.Compare):
             names = {part.attr for part in ast.walk(node) if isinstance(part, ast.Attribute)}
             assert "kind" not in names, f"{name}:{node.lineno} compares a kind"
-
-
-def test_implementations_import_their_config_only_for_types():
-    """A config imports what it builds, so an import back at run time would close a cycle."""
-    graph: dict[str, set[str]] = {module_of(file): set() for file in FILES}
-    for statement in all_imports():
-        graph[module_of(statement.file)] |= {statement.target} & graph.keys() - {"hpctrain"}
-    importers = set()
-    for config in (module_of(file) for file in PACKAGE.glob("*/config.py")):
-        reachable, queue = set(), [config]
-        while queue:
-            new = graph[queue.pop()] - reachable
-            reachable |= new
-            queue += new
-        importers |= {
-            module_of(s.file) for s in all_imports() if s.loads and s.target == config
-        } & reachable
-    assert importers == {
-        "hpctrain.sync.average",  # documented as the place from which to import Average
-        "hpctrain.research.sync.leader",  # likewise for Leader
-        "hpctrain.data.required_files",  # dispatches on the config's class
-        "hpctrain.optimizer.param_groups",  # likewise
-    }
 
 
 def test_module_names_in_strings_exist():

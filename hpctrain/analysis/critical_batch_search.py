@@ -30,11 +30,11 @@ from pathlib import Path
 
 import numpy as np
 
+from hpctrain.analysis import critical_batch_result as calibration
 from hpctrain.batch.lr_schedule import adascale_lr_factor
 from hpctrain.config.loader import LoadedConfig
 from hpctrain.errors import NonFinite, UsageError
 from hpctrain.noise.noise_scale_estimate import NoiseEstimate
-from hpctrain.research.analysis import critical_batch_result as calibration
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint

@@ -9,7 +9,7 @@ from rich.box import SIMPLE_HEAD
 from rich.console import Console
 from rich.table import Table
 
-from hpctrain.research.analysis.gradient_diversity import GradientDiversityReport
+from hpctrain.analysis.gradient_diversity import GradientDiversityReport
 from hpctrain.research.noise.gradient_diversity import GradientDiversity
 
 

@@ -1,1 +1,0 @@
-"""The measurements of `hpctrain calibrate` and `hpctrain diversity`."""
