@@ -81,9 +81,13 @@ def measure_start_up():
 
 TIME_LOADING = """
 import json, sys, time, torch
-from hpctrain.builders.data import load_datasets
 from hpctrain.data import ArrayFiles
 from hpctrain.transport.threads import run_threads
+
+if hasattr(ArrayFiles, "load"):  # the other checkout may have no builders
+    load_datasets = ArrayFiles.load
+else:
+    from hpctrain.builders.data import load_datasets
 
 for line in sys.stdin:
     config = ArrayFiles(**json.loads(line))

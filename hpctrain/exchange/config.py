@@ -474,6 +474,10 @@ class TopkSettings(Scoped):
 
     def nccl_groups(self, comm: Communicator) -> Sequence[Sequence[int]]:
         """Return the ranks of each node, if they sum their gradients over NCCL. Local."""
+        return self.summing_nodes(comm)
+
+    def summing_nodes(self, comm: Communicator) -> list[tuple[int, ...]]:
+        """Return the ranks of each node, or [] if no node sums its gradients over NCCL. Local."""
         has_one_rank_per_node = comm.topology.n_nodes == comm.size
         if not self.hierarchy or self.dense_backend == "mpi" or has_one_rank_per_node:
             return []

@@ -32,7 +32,7 @@ def make_gpu_dense_sums(
         return None
     reducer = context.make_reducer("auto", "native", [bucket.name for bucket in buckets])
     if reducer and reducer.name == "nccl":
-        nodes = config.nccl_groups(context.comm)
+        nodes = config.summing_nodes(context.comm)
         return GpuDenseSums(cast("GpuReducer", reducer), nodes, context, buckets)
     if reducer:
         reducer.close()
@@ -46,7 +46,7 @@ class GpuDenseSums:
 
     Args:
         reducer: The NCCL reducer of all ranks.
-        nodes: The result of `TopkSettings.nccl_groups`.
+        nodes: The result of `TopkSettings.summing_nodes`.
         context: The model and its ranks.
         buckets: The buckets, for which NCCL's connections are opened before training.
     """
