@@ -17,8 +17,8 @@ TRAINING_RULES: dict[str, Counter] = {"training_rules": 1}
 
 def has_earlier_rules(parts: Mapping[str, State]) -> bool:
     """Return True if the run that wrote this checkpoint may have followed other rules."""
-    if TRAINING_RULES.items() <= parts.get("random", State()).counters.items():
-        return False
+    if number := parts.get("random", State()).counters.get("training_rules"):
+        return number != TRAINING_RULES["training_rules"]
     if "loop" not in parts:
         # A configured run has this counter only if it began with 0.11.0.
         return "order" in parts and "takes_single_samples" not in parts["order"].counters

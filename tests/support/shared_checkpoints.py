@@ -43,6 +43,7 @@ def make_states(rank: int, size: int, width: int) -> dict[str, State]:
     return {part: layout.mark_state_per_replica(State(t)) for part, t in per_replica.items()} | {
         "table": State({f"{i}": Placed(vector(500 + i)) for i in range(5)}),
         "hybrid": State({"w": Placed(vector(600)[own], "pieces", "keep", copies, is_common=True)}),
+        "random": State(),
         "replicas": State(counters={"of_rank": " ".join(map(str, of_rank))}),
     }
 
