@@ -44,8 +44,8 @@ from hpctrain.models import Mlp
 from hpctrain.params.flat import FlatModel
 from hpctrain.regularize import Noise
 from hpctrain.research.exchange.quantizer import Quantizer
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.transport.threads import run_threads
+from studies.matrix_diversity import gradient_diversity_of_matrix
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -50,10 +50,10 @@ from hpctrain.data.spec import Spec
 from hpctrain.models import Mlp
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.params.flat import FlatModel
-from hpctrain.research.noise import glm
 from hpctrain.research.noise.full_dataset_diversity import measure_diversity
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
+from studies import glm
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

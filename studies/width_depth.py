@@ -37,7 +37,7 @@ from torch.func import grad, vmap
 
 from benchmarks.figures import BLACK, BLUE, GREY, RED, create_panels, read_results
 from benchmarks.machine import describe_machine
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
+from studies.matrix_diversity import gradient_diversity_of_matrix
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

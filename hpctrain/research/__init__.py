@@ -35,6 +35,5 @@ regularize/
     gradient_noise.py           Gaussian gradient noise (Yin et al. 2018, arXiv 1706.05699)
 noise/
     gradient_diversity.py       the exact gradient diversity (Yin et al. 2018, arXiv 1706.05699)
-    glm.py                      its closed forms for generalized linear models
     epoch_diversity.py          DiveBatch's estimate over an epoch
 """

@@ -8,8 +8,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from hpctrain.research.noise import glm
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
+from studies import glm
+from studies.matrix_diversity import gradient_diversity_of_matrix
 
 
 def signs(n: int, d: int, seed: int = 0) -> np.ndarray:

@@ -10,8 +10,8 @@ import torch.nn.functional as F
 from torch import nn
 
 from hpctrain.params.flat import FlatModel
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
 from studies import mechanisms, plasticity, width_depth
+from studies.matrix_diversity import gradient_diversity_of_matrix
 from studies.width_depth import BATCHES, Race, Shape
 
 

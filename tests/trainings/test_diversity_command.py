@@ -31,12 +31,12 @@ from hpctrain.errors import ConfigError, DataError, NonFinite, UsageError
 from hpctrain.models import Logistic
 from hpctrain.params.flat import FlatModel
 from hpctrain.research.noise import full_dataset_diversity as census
-from hpctrain.research.noise import glm
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
+from studies import glm
+from studies.matrix_diversity import gradient_diversity_of_matrix
 from tests.conftest import outside_any_launch
 
 TREE: dict[str, Any] = {

@@ -154,13 +154,6 @@ def from_sums(
     return GradientDiversity(samples, population, float(sq_L.sum()), sum(norm_sq), tuple(layers))
 
 
-def gradient_diversity_of_matrix(g_ND: Tensor) -> GradientDiversity:
-    """Compute the gradient diversity of an (n, d) matrix of per-sample gradients. Pure."""
-    g = g_ND.double()
-    sizes = [g.shape[1]]
-    return from_sums(len(g), len(g), ["all"], sizes, g.square().sum()[None], g.sum(0))
-
-
 def effective_rank(gram_MM: Tensor) -> float:
     """Return the effective rank (grad_erank) of M gradients from their Gram matrix. Pure.
 

@@ -14,8 +14,8 @@ from hpctrain.research.noise.gradient_diversity import (
     PerSampleGradientStats,
     effective_rank,
     from_sums,
-    gradient_diversity_of_matrix,
 )
+from studies.matrix_diversity import gradient_diversity_of_matrix
 from studies.replication import replicated_b_s
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from hpctrain.research.noise.epoch_diversity import EpochDiversity
-from hpctrain.research.noise.gradient_diversity import gradient_diversity_of_matrix
+from studies.matrix_diversity import gradient_diversity_of_matrix
 
 
 class NoisyLogistic:

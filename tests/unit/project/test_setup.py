@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 import setup
+import system_mpi
 
 from hpctrain.cli.install_horovod import horovod
 from hpctrain.launch.install import command_runner as steps
@@ -52,8 +53,8 @@ def program(folder: Path, name: str, text: str = "exit 0") -> Path:
 def test_a_complete_mpi_on_the_path_is_used_as_the_system_mpi(tmp_path):
     mpirun = program(tmp_path / "bin", "mpirun")
     mpicxx = program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
-    assert site == mpi_detection.SystemMpiInstallation(mpirun, mpicxx)
+    site, note = system_mpi.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert site == system_mpi.SystemMpiInstallation(mpirun, mpicxx)
     assert note == ""
     before = site.installation_id()
     program(tmp_path / "bin", "mpicxx", "echo upgraded in place")
@@ -63,27 +64,27 @@ def test_a_complete_mpi_on_the_path_is_used_as_the_system_mpi(tmp_path):
 def test_the_mpi_inside_the_venv_is_not_taken_for_the_system_mpi(tmp_path):
     for name in ("mpirun", "mpicxx"):
         program(tmp_path / "bin", name)
-    assert mpi_detection.find_system_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
+    assert system_mpi.find_system_mpi(tmp_path, str(tmp_path / "bin")) == (None, "")
 
 
 def test_launcher_without_compiler_is_reported(tmp_path):
     program(tmp_path / "bin", "mpirun")
-    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = system_mpi.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "no mpicxx beside it" in note
 
 
 def test_compiler_without_launcher_is_reported(tmp_path):
     program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    site, note = system_mpi.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
     assert site is None
     assert "neither mpirun nor mpiexec beside it" in note
 
 
 def test_a_site_that_launches_only_with_srun_keeps_its_mpi(tmp_path):
     srun, mpicxx = program(tmp_path / "bin", "srun"), program(tmp_path / "bin", "mpicxx")
-    site, note = mpi_detection.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
-    assert (site, note) == (mpi_detection.SystemMpiInstallation(srun, mpicxx), "")
+    site, note = system_mpi.find_system_mpi(tmp_path / ".venv", str(tmp_path / "bin"))
+    assert (site, note) == (system_mpi.SystemMpiInstallation(srun, mpicxx), "")
 
 
 def test_broken_mpi_compiler_is_refused(tmp_path):
