@@ -9,7 +9,7 @@ import json
 import math
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 
@@ -220,7 +220,8 @@ class CriticalBatchResult:
             branch["steps"] = len(branch.pop("losses"))
         for name in ("critical_batch", "bound", "noise_scale_factor"):
             content[name] = getattr(self, name)
-        return json.dumps(_replace_non_finite(content), indent=1, allow_nan=False) + "\n"
+        finite = json.loads(json.dumps(content), parse_constant=lambda _: None)  # inf and NaN
+        return json.dumps(finite, indent=1, allow_nan=False) + "\n"
 
     def write(self, folder: Path) -> None:
         """Write the result to calibration.json in a run folder.
@@ -284,14 +285,3 @@ def exponential_moving_average(means: list[float]) -> float:
     for mean in means[1:]:
         average = (average + mean) / 2.0
     return average
-
-
-def _replace_non_finite(content: Any) -> Any:
-    """Replace inf and NaN with None throughout nested dicts and lists."""
-    if isinstance(content, dict):
-        return {key: _replace_non_finite(value) for key, value in content.items()}
-    if isinstance(content, list):
-        return [_replace_non_finite(value) for value in content]
-    if isinstance(content, float) and not math.isfinite(content):
-        return None
-    return content

@@ -93,7 +93,6 @@ class GradientNoiseMonitor(NoiseHistory):
             form, comm, throttled=throttled, scaled=metric is not None, scheduled=scheduled
         )
         self._seed = seed
-        self._sketch_every = sketch_every
         # The estimators that cost a further pass or message never run at every step.
         if form == "pieces":
             self._shortest_interval = SPLIT_INTERVAL

@@ -25,6 +25,7 @@ from hpctrain.atomic_file import replace_atomically
 from hpctrain.profiling.recording import Recording
 from hpctrain.profiling.request import REQUEST_FILE, ProfileRequest, read_request
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.checkpoint.background_tasks import start_or_run
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.transport import profile_marks
 
@@ -222,7 +223,7 @@ class JobProfiler:
                     answer = partial(self._store_trace, request, _export_locally(state.recording))
         except Exception as error:
             answer = partial(self._write_error, request, self._rank, str(error))
-        self._write_in_background(answer)
+        self._writer = start_or_run("profile writer", answer) or self._writer
 
     def close(self) -> None:
         """Discard a recording that is still active, and wait briefly for the writer thread."""
@@ -237,15 +238,6 @@ class JobProfiler:
         self.after_pause = lambda: None  # a reference cycle would keep the model in memory
         if self._writer:
             self._writer.join(_WRITER_TIMEOUT_S)
-
-    def _write_in_background(self, write: Callable[[], None]) -> None:
-        writer = threading.Thread(target=write, name="profile writer", daemon=True)
-        try:
-            writer.start()
-        except RuntimeError:  # the thread limit is reached, or Python is exiting
-            write()
-        else:
-            self._writer = writer
 
     def _store_trace(self, request: ProfileRequest, local: TemporaryDirectory[str]) -> None:
         """Compress the trace into the run folder, where it appears whole or not at all."""

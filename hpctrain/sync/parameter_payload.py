@@ -217,11 +217,10 @@ class FlatParameterPacker:
             self._host = empty_host_buffer([self.size], self.dtype, self.device)
         return self.read(everything, out=self._host)
 
-    def unpack(self, *, end_of_round: bool = True) -> None:
-        """Copy the result of `pack` back into the model, and by default end the round. Local."""
+    def unpack(self) -> None:
+        """Copy the result of `pack` back into the model, and end the round. Local."""
         self.write(slice(0, len(self._host)), self._host)
-        if end_of_round:
-            self.end_round()
+        self.end_round()
 
     def end_round(self) -> None:
         """Reset the optimizer state, if the rule has momentum = "reset". Local."""

@@ -8,6 +8,7 @@ from hpctrain.clock import TrainingProgress
 from hpctrain.data.loading.loader import RankBatch
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.control_allreduce import SummedStepStats
+from hpctrain.units import join_truncated
 
 _UNUSED_PARAMS_STEP = 10
 """The step at which parameters without a gradient are reported; they often reveal a mistake."""
@@ -86,11 +87,9 @@ class StepLogger:
         reports_unused = step == _UNUSED_PARAMS_STEP and ctx.comm.rank == 0
         names = ctx.unused_params.never_used_names if reports_unused else []
         if names:
-            listed = ", ".join(names[:_MAX_LISTED_NAMES])
-            n_unlisted = len(names) - _MAX_LISTED_NAMES
-            others = f" and {n_unlisted} more" if n_unlisted > 0 else ""
+            listed = join_truncated(names, _MAX_LISTED_NAMES)
             yield (
-                f"no gradient reaches {listed}{others}. If that is intended, freeze "
+                f"no gradient reaches {listed}. If that is intended, freeze "
                 "these parameters (requires_grad = False), so that they cost no memory or traffic"
             )
         can_quantize = ctx.config.exchange.exact and ctx.config.train.dtype == "float32"

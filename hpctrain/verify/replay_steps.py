@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.data.loading.nested_batch import concat_batches, iter_leaves, map_tensors
 from hpctrain.verify import trace_recorder
 from hpctrain.verify.tensor_fingerprint import GLOBAL_RNG_STATE
@@ -184,7 +185,7 @@ class SingleProcessReplayer(ScriptRecorder):
         super()._record_pre_step_state(optimizer)
         update = self._first_rank.updates[len(self.trace.steps)]
         groups = optimizer.param_groups
-        parameters = trace_recorder.optimizer_parameters(optimizer)
+        parameters = optimizer_params(optimizer)
         if len(update.gradients) != len(parameters) or len(update.settings) != len(groups):
             reason = "its optimizers hold different parameters in one process than on several ranks"
             raise UnsupportedScriptError(reason)
@@ -202,7 +203,7 @@ class SingleProcessReplayer(ScriptRecorder):
             group.update(settings)
         update = self._first_rank.updates[len(self.trace.steps) - 1]
         self._n_forwards = 0
-        parameters = trace_recorder.optimizer_parameters(optimizer)
+        parameters = optimizer_params(optimizer)
         for parameter, value in zip(parameters, update.after, strict=True):
             self._load_recorded_weight(parameter, value)
 
@@ -221,7 +222,9 @@ class SingleProcessReplayer(ScriptRecorder):
         _copy_bypassing_autograd(tensor, value)
 
     @staticmethod
-    def _load_recorded_gradients(parameters: list[Tensor], gradients: list[Tensor | None]) -> None:
+    def _load_recorded_gradients(
+        parameters: Sequence[Tensor], gradients: list[Tensor | None]
+    ) -> None:
         for parameter, gradient in zip(parameters, gradients, strict=True):
             if gradient is None:
                 parameter.grad = None

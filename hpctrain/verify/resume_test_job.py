@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.optim import optimizer as torch_optimizer
 
 from hpctrain import torch_compat
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import EXIT_STOPPED
@@ -32,7 +33,6 @@ from hpctrain.launch import torch_distributed_env
 from hpctrain.verify import run_user_script, state_snapshot, training_trace
 from hpctrain.verify.monkeypatch import monkeypatch
 from hpctrain.verify.state_snapshot import ScriptStateCollector, StateSnapshot, ValueSummary
-from hpctrain.verify.trace_recorder import optimizer_parameters
 from hpctrain.verify.training_trace import TrainingTrace
 from hpctrain.verify.trial_files.protection import protect_files
 from hpctrain.verify.truncate_epochs import shorten_epochs
@@ -235,7 +235,7 @@ class ResumeJobRecorder:
         record.state = collector.snapshot
         for optimizer in optimizers:
             record.learning_rates += _summarize_values(g.get("lr") for g in optimizer.param_groups)
-            for number, parameter in enumerate(optimizer_parameters(optimizer)):
+            for number, parameter in enumerate(optimizer_params(optimizer)):
                 name = collector.parameter_names.get(id(parameter), f"parameter {number}")
                 record.weights += [(name, value) for value in _summarize_values([parameter])]
                 self.trace.half_precision |= parameter.element_size() < torch.float32.itemsize

@@ -19,6 +19,7 @@ from torch.utils.data import IterableDataset, Subset
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.checks.loss_reduction_checks import is_sum_over_batch
+from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.verify import tensor_fingerprint, training_trace
@@ -325,7 +326,7 @@ class ScriptRecorder:
         self._optimizer_stack.append(optimizer)
         optimizer = self._optimizer_stack[0]
         step = self._step
-        parameters = optimizer_parameters(optimizer)
+        parameters = optimizer_params(optimizer)
         if not step.losses and self.trace.steps:  # another optimizer after the same backward pass
             last = self.trace.steps[-1]
             step.lines = dict(last.lines)
@@ -363,7 +364,7 @@ class ScriptRecorder:
         self._optimizer_stack.pop()
         if self._optimizer_stack:
             return
-        parameters = optimizer_parameters(optimizer)
+        parameters = optimizer_params(optimizer)
         self.last_progress_s = time.monotonic()
         self._step.after = [random_projection(p) for p in parameters]
         self._update.after.extend(self._gather_full_tensors(parameters))
@@ -398,11 +399,6 @@ class ScriptRecorder:
         short.
         """
         return bool(self.trace.steps) and self._steps_left_to_record() <= 2
-
-
-def optimizer_parameters(optimizer: Optimizer) -> list[Tensor]:
-    """Return the parameters of all of an optimizer's groups as one list. Local."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def param_group_settings(group: dict[str, Any]) -> dict[str, Any]:

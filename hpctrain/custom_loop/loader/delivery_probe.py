@@ -12,7 +12,6 @@ from __future__ import annotations
 import inspect
 import sys
 import threading
-from collections.abc import Iterator
 from types import CodeType, FrameType
 from typing import Any
 
@@ -20,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.data.loading.nested_batch import iter_leaves
-from hpctrain.transport.failure_detection.thread_stacks import read_variables
+from hpctrain.transport.failure_detection.thread_stacks import iter_stack, read_variables
 
 _NEXT_METHODS = ("__next__", "next")
 _TRAINING_CALLS = frozenset({"backward", "grad", "compile_wrapper", "_fn"})
@@ -44,7 +43,7 @@ class _ProfileHook(threading.local):
         elif sys.gettrace() is None:
             sys.settrace(self._dispatch)
             # `settrace` affects only new calls, so trace the running frames explicitly.
-            for frame in _stack(sys._getframe()):
+            for frame in iter_stack(sys._getframe()):
                 frame.f_trace = self._dispatch
         else:
             return False
@@ -78,7 +77,7 @@ class _ProfileHook(threading.local):
             # Before Python 3.13, the hook leaves a copy of each frame's variables, which keeps
             # deleted objects alive. `read_variables` drops that copy. The copy for `frame` itself
             # must stay, since Python writes it back.
-            for caller in _stack(frame.f_back):
+            for caller in iter_stack(frame.f_back):
                 read_variables(caller)
         return self._dispatch  # as a trace hook, it must ask for the frame's further events
 
@@ -116,7 +115,7 @@ class DeliveryProbe:
         self._newest = batch
         if self.num_fetched == 1:
             self._first_addresses = _tensor_addresses(batch)
-        frames = list(_stack(frame))
+        frames = list(iter_stack(frame))
         self._fetchers.update(caller.f_code for caller in frames)
         self._fetcher_objects.update(id(_owner(caller)) for caller in frames)
         if not self.has_trained:
@@ -155,7 +154,7 @@ class DeliveryProbe:
     def on_training(self, frame: FrameType) -> None:
         """Identify the training loop as the innermost running function that received a batch."""
         if not self.has_trained:
-            codes = (caller.f_code for caller in _stack(frame))
+            codes = (caller.f_code for caller in iter_stack(frame))
             self._loop = next((code for code in codes if code in self._counts), None)
             if self._loop is None and not self._has_missed_loop:
                 # A prefetcher may be created long before the loop takes its first batch.
@@ -168,12 +167,6 @@ class DeliveryProbe:
     def _holds_newest_batch(self, value: Any) -> bool:
         newest = _tensor_addresses(self._newest) - self._first_addresses
         return value is self._newest or not newest.isdisjoint(_tensor_addresses(value))
-
-
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def _owner(frame: FrameType) -> Any:

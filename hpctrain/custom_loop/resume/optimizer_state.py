@@ -10,7 +10,11 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.custom_loop.core.collectives import load_received_state_dict
-from hpctrain.custom_loop.core.multi_optimizer import MultiOptimizer, unwrap_optimizers
+from hpctrain.custom_loop.core.multi_optimizer import (
+    MultiOptimizer,
+    optimizer_params,
+    unwrap_optimizers,
+)
 from hpctrain.custom_loop.resume.optimizer_order import match_by_name, reorder_state_dict
 from hpctrain.custom_loop.resume.state_adapters import StateDictCheckpointer
 from hpctrain.errors import ConfigError
@@ -77,7 +81,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
             for index, optimizer in enumerate(self.optimizers):
                 for path, copy in find_copies_outside_state(optimizer).items():
                     state.tensors[f"copy.{index}.{path}"] = Placed(copy)
-        listed = [[names.get(id(p)) for p in _parameters_of(opt)] for opt in self.optimizers]
+        listed = [[names.get(id(p)) for p in optimizer_params(opt)] for opt in self.optimizers]
         state.counters[NAMES_KEY] = json.dumps(listed)
         added = []
         for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True):
@@ -130,9 +134,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         """Return the position in the checkpoint of each parameter of each optimizer."""
         saved = json.loads(str(state.counters.get(NAMES_KEY, "[]")))
         if len(saved) != len(self.optimizers):  # without saved names, the order must match
-            return [list(range(len(_parameters_of(opt)))) for opt in self.optimizers]
+            return [list(range(len(optimizer_params(opt)))) for opt in self.optimizers]
         pairs = zip(saved, self.optimizers, strict=True)
-        return [match_by_name(names, _parameters_of(opt), named) for names, opt in pairs]
+        return [match_by_name(names, optimizer_params(opt), named) for names, opt in pairs]
 
     def _missing_param_groups(self, state: State) -> list[tuple[Any, list[str]]]:
         """Return (optimizer, parameter names) for each saved group that does not exist yet."""
@@ -149,7 +153,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
 
         A learned temperature is an example.
         """
-        params = [p for optimizer in self.optimizers for p in _parameters_of(optimizer)]
+        params = [p for optimizer in self.optimizers for p in optimizer_params(optimizer)]
         return {i: p for i, p in enumerate(params) if id(p) not in saved and not is_dtensor(p)}
 
 
@@ -171,10 +175,6 @@ class OptimizerWrapperState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that an optimizer wrapper keeps beside its inner optimizer's."""
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
-
-
-def _parameters_of(optimizer: Any) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
 
 
 def _is_zero_redundancy_optimizer(optimizer: Any) -> bool:

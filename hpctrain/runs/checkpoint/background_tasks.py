@@ -39,17 +39,18 @@ def run_in_background(work: Callable[[], _T]) -> Future[_T]:
         except Exception as error:
             future.set_exception(error)
 
-    _start_or_run("helping with a checkpoint", run)
+    start_or_run("helping with a checkpoint", run)
     return future
 
 
-def _start_or_run(name: str, work: Callable[[], None]) -> threading.Thread | None:
+def start_or_run(name: str, work: Callable[[], None]) -> threading.Thread | None:
+    """Start `work` in a thread and return it; if none can start, do it now and return None."""
     # The thread is a daemon, because a run that dies of an error must not wait for a slow disk.
     thread = threading.Thread(target=work, name=name, daemon=True)
     try:
         thread.start()
     except RuntimeError:
-        # Python 3.12 cannot start a thread during interpreter exit, so do the work in this one.
+        # The thread limit is reached, or Python 3.12 is exiting.
         work()
         return None
     return thread
@@ -83,7 +84,7 @@ class CheckpointTaskRunner:
         if work is None:
             self._last_finished = self.task_id
             return
-        self._thread = _start_or_run(name, lambda: self._run_and_record_outcome(name, work))
+        self._thread = start_or_run(name, lambda: self._run_and_record_outcome(name, work))
 
     def wait_for_current_task(self) -> None:
         """Block until this rank's background checkpoint task has finished.

@@ -53,9 +53,6 @@ log = logging.getLogger(__name__)
 
 SavePhase = Literal["idle", "writing", "committing", "discarding"]
 
-N_PROGRESS_VALUES = 3
-"""The length of the list that `Checkpointer.status_for_allreduce()` returns."""
-
 _DEFAULT_INTERVAL_S = 600.0
 _VISIBILITY_TIMEOUT_S = 60.0
 _RETRY_WAIT_S = 5.0

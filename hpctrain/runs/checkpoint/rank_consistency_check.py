@@ -16,6 +16,7 @@ import torch
 from hpctrain.params.checksum import checksum_each_tensor
 from hpctrain.state import EXTRA, LOCAL, LOCAL_LAYOUT, PER_RANK, Placed, State
 from hpctrain.transport.communicator import Communicator
+from hpctrain.units import join_truncated
 
 _MAX_LISTED_RANKS = 4
 
@@ -122,7 +123,5 @@ class RankConsistencyCheck:
         majority = max(sums, key=sums.count)
         hosts = self._comm.topology.hosts
         ranks = [f"rank {r} ({hosts[r]})" for r, value in enumerate(sums) if value != majority]
-        n_unlisted = len(ranks) - _MAX_LISTED_RANKS
-        suffix = f" and {n_unlisted} more" if n_unlisted > 0 else ""
-        outliers = ", ".join(ranks[:_MAX_LISTED_RANKS]) + suffix
+        outliers = join_truncated(ranks, _MAX_LISTED_RANKS)
         return f"the parameters of {outliers} differ from those of rank {sums.index(majority)}"

@@ -55,7 +55,7 @@ def get_all_thread_stacks() -> dict[int, list[FrameType]]:
     with _pause_garbage_collection():
         frames: dict[int, FrameType | None] = {**sys._current_frames()}
         frames[threading.get_ident()] = sys._getframe(1).f_back
-        return {thread: _walk_stack(frame) for thread, frame in frames.items()}
+        return {thread: list(iter_stack(frame)) for thread, frame in frames.items()}
 
 
 def read_variables(frame: FrameType) -> dict[str, object]:
@@ -148,12 +148,11 @@ def _backward_hook_stacks(
     return [stacks[ident] for ident in stacks.keys() - python_threads]
 
 
-def _walk_stack(frame: FrameType | None) -> list[FrameType]:
-    frames = []
+def iter_stack(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers, innermost first; nothing for None."""
     while frame is not None:
-        frames.append(frame)
+        yield frame
         frame = frame.f_back
-    return frames
 
 
 def _find_comm_call_in_stack(stack: Sequence[FrameType]) -> tuple[bool, str]:
