@@ -538,9 +538,9 @@ class Text(OnDisk):
     """
     tokens: Literal["byte", "char", "tokenizer", "uint16", "uint32"] = "byte"
     """The vocabulary. "byte" has 256 tokens. "char" has the sorted distinct characters of the
-    training file (UTF-8). "tokenizer" uses the vocabulary of the key `tokenizer`, and is the
-    default if that key is set. With "uint16" or "uint32", the files hold token ids of that type,
-    raw or as .npy, and are memory-mapped.
+    training file (UTF-8, -16 or -32). "tokenizer" uses the vocabulary of the key `tokenizer`, and
+    is the default if that key is set. With "uint16" or "uint32", the files hold token ids of that
+    type, raw or as .npy, and are memory-mapped.
     """
     vocabulary_size: int | None = Field(default=None, ge=2)
     """The number of distinct tokens, for files of token ids. `tokenizer` can give it instead."""
