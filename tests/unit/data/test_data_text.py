@@ -141,6 +141,14 @@ def test_every_unicode_encoding_gives_the_same_characters(tmp_path, monkeypatch,
     assert decode(data, "".join(sorted({*PROSE}))) == PROSE
 
 
+@pytest.mark.parametrize("start", ["\0", "a\0"])
+def test_a_nul_at_the_start_does_not_make_utf_8_another_encoding(tmp_path, start):
+    text = start + PROSE
+    (tmp_path / "a.txt").write_text(text, encoding="utf-8")
+    data = load(Text(root=str(tmp_path), train="a.txt", test="a.txt", tokens="char", context=1))
+    assert decode(data, "".join(sorted({*text}))) == text
+
+
 def test_utf_16_is_refused_where_bytes_are_the_tokens(tmp_path):
     (tmp_path / "b.txt").write_text("abc " * 50, encoding="utf-16")
     (tmp_path / "b.gz").write_bytes(gzip.compress((tmp_path / "b.txt").read_bytes()))
