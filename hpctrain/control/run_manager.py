@@ -18,11 +18,11 @@ from hpctrain.clock import TrainingProgress
 from hpctrain.control.activity_timer import ActivityTimer, begin_attempt_times
 from hpctrain.control.stop_request import StopRequestWatcher, process_start_time_s
 from hpctrain.errors import EXIT_STOPPED, NewerFormatError, warn_user
-from hpctrain.migrations.training_rules import TRAINING_RULES, has_earlier_rules
+from hpctrain.migrations.training_rules import has_earlier_rules
 from hpctrain.profiling.job_profiler import JobProfiler
 from hpctrain.runs.account.account_text import format_account
 from hpctrain.runs.account.run_account import read_account
-from hpctrain.runs.checkpoint import manifest, restore, writers
+from hpctrain.runs.checkpoint import restore, writers
 from hpctrain.runs.checkpoint.checkpointer import Checkpointer
 from hpctrain.runs.checkpoint.compact import compact_states
 from hpctrain.runs.checkpoint.manifest import VerifiedCheckpoint
@@ -48,8 +48,8 @@ from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.mpich_ring import MpichRing
 from hpctrain.transport.topology import Topology
 
-_COMMON_PART = "random"
-"""The checkpoint component that stores `TRAINING_RULES` and the mode of MPICH's ring all-reduce.
+_RING_PART = "random"
+"""The checkpoint component that stores the mode of MPICH's ring all-reduce.
 
 The RNG component is used because every kind of run has it.
 """
@@ -136,7 +136,7 @@ class RunManager:
 
     def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
         """Use the checkpoint's ring all-reduce mode until this run closes. Local."""
-        stored = restore.load_checkpoint_scalars(checkpoint).get(_COMMON_PART, State())
+        stored = restore.load_checkpoint_scalars(checkpoint).get(_RING_PART, State())
         saved_mode = str(stored.counters.get("ring", "never"))  # Open MPI saves no mode
         self._cleanup.callback(setattr, ring, "mode", ring.mode)  # restores the present mode
         if not ring.resume(saved_mode) and self._comm.rank == 0:
@@ -212,7 +212,7 @@ class RunManager:
         saved = restore.load_checkpoint_states(
             folder, comm.rank, comm.size, parts, lazy, comm, kept
         )
-        if comm.rank == 0 and has_earlier_rules(saved):
+        if comm.rank == 0 and has_earlier_rules(saved, restore.read_state_version(folder)):
             warn_user(
                 "this run began with another version of hpctrain, and continues under today's "
                 "training rules"
@@ -354,11 +354,10 @@ class RunManager:
             compared: The components that hold the user's objects. Their tensors are stored only
                 once if a checksum shows that they are equal on all ranks.
         """
-        state = parts[_COMMON_PART]
-        counters = state.counters | TRAINING_RULES
         if self._ring:
-            counters["ring"] = self._ring.mode
-        parts = parts | {_COMMON_PART: State(state.tensors, counters)}
+            state = parts[_RING_PART]
+            counters = state.counters | {"ring": self._ring.mode}
+            parts = parts | {_RING_PART: State(state.tensors, counters)}
         if self._comm.size == 1:
             self.checkpointer.save(position.step, parts)
         else:
@@ -385,10 +384,8 @@ class RunManager:
             parts[part] = State(state.tensors | own.tensors, state.counters | own.counters)
         if self._is_compact:
             parts = compact_states(self._comm, parts)
-        parts, is_shared = writers.assign_writers(self._comm, parts, comparison.checksums)
-        writes_for_others = is_shared or self._is_compact
-        version = manifest.VERSION_SHARED_WRITERS if writes_for_others else manifest.VERSION
-        self.checkpointer.save(position.step, parts, version, started_s)
+        parts = writers.assign_writers(self._comm, parts, comparison.checksums)
+        self.checkpointer.save(position.step, parts, started_s)
 
     def _warn_of_rank_mismatch(self, position: TrainingProgress, difference: str) -> None:
         if self._comm.rank == 0 and not self._warned_of_mismatch:

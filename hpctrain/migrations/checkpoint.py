@@ -15,11 +15,14 @@ CONTENT_TENSOR = "text"
 """Up to 0.2.0, a rank saved its packed `state_dict()` under this name, and saved no layout."""
 
 
-def upgrade_checkpoint(parts: dict[str, State]) -> dict[str, State]:
-    """Bring the components of a checkpoint, with or without tensors, into today's form in place."""
+def upgrade_checkpoint(parts: dict[str, State], version: int) -> dict[str, State]:
+    """Bring the components of a checkpoint, with or without tensors, into today's form in place.
+
+    `version` is that of its state.json.
+    """
     _upgrade_clock(parts.get("clock", State()))
     _upgrade_loop_position(parts)
-    allow_adam_rule(parts)
+    allow_adam_rule(parts, version)
     return parts
 
 

@@ -1,8 +1,8 @@
 """Recognizes the runs that began under training rules which have changed since.
 
 Up to 0.11.0, a run kept the rules of its first release, and its counters said which those were.
-A run that 0.11.0 has resumed thus still shows its age. Today's checkpoints lack these counters too,
-and have the counter `training_rules` in their place.
+A run that 0.11.0 has resumed thus still shows its age. Later checkpoints lack these counters, and
+the version of their state.json tells the rules.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from collections.abc import Mapping
 
 from hpctrain.state import Counter, State
 
-TRAINING_RULES: dict[str, Counter] = {"training_rules": 1}
-"""What every checkpoint adds to its component "random". Raise the number when a rule changes."""
+_LAST_VERSION_WITH_COUNTERS = 5
+_FIRST_VERSION_OF_RULES = 6
+"""When a training rule changes, raise `manifest.STATE_VERSION`, and this number to that one."""
 
 
-def has_earlier_rules(parts: Mapping[str, State]) -> bool:
-    """Return True if the run that wrote this checkpoint may have followed other rules."""
-    if number := parts.get("random", State()).counters.get("training_rules"):
-        return number != TRAINING_RULES["training_rules"]
+def has_earlier_rules(parts: Mapping[str, State], version: int) -> bool:
+    """Return True if a checkpoint with this version of state.json may follow other rules."""
+    if version > _LAST_VERSION_WITH_COUNTERS:
+        return version < _FIRST_VERSION_OF_RULES
     if "loop" not in parts:
         # A configured run has this counter only if it began with 0.11.0.
         return "order" in parts and "takes_single_samples" not in parts["order"].counters
@@ -44,12 +45,12 @@ def _method_has_earlier_rule(name: str, counters: Mapping[str, Counter]) -> bool
     return False
 
 
-def allow_adam_rule(parts: Mapping[str, State]) -> None:
+def allow_adam_rule(parts: Mapping[str, State], version: int) -> None:
     """Let top-k use the rule for Adam in a run that may be older than that rule, in place.
 
     Without the counter, top-k would take it that the run has had to do without the rule.
     """
-    if not has_earlier_rules(parts):
+    if version > _LAST_VERSION_WITH_COUNTERS or not has_earlier_rules(parts, version):
         return
     for name, state in parts.items():
         is_topk = name.partition(".")[0] == "exchange" and "gives" in state.counters

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import json
 
 import pytest
 import torch
@@ -112,8 +111,8 @@ def test_a_resumed_run_keeps_its_memory_format(case, tmp_path):
         folder = tmp_path / f"broken-{last}"
         train(folder, case, last=last, steps=3)
         torch.testing.assert_close(train(folder, case, last=not last), expected, rtol=0, atol=0)
-        state = json.loads((folder / "checkpoints/step-00000006/state.json").read_text())
-        assert state["format"] == (5 if case in ("elastic", "qsparse") else 2 if last else 1)
+        state = (folder / "checkpoints/step-00000006/state.json").read_text()
+        assert ('"channels_last.' in state) == last
     if case in AS_IN_ANY_ORDER:
         torch.testing.assert_close(reference[True], reference[False], rtol=1e-4, atol=1e-5)
 

@@ -265,7 +265,7 @@ def test_it_stops_only_when_no_gradient_is_pending(tmp_path, stop_at):
 
 def test_an_old_checkpoint_with_a_single_loop_position_resumes():
     loops = ResumableLoopCounters([])
-    parts = upgrade_checkpoint({"loop": State(counters={"position": 2})})
+    parts = upgrade_checkpoint({"loop": State(counters={"position": 2})}, version=1)
     loops.load_record(parts["loop"].counters)
     assert (
         list(loops.resumable_range(0, 4)),

@@ -206,13 +206,7 @@ class Checkpointer:
             self._overdue = True
         return self._overdue and self.phase == "idle"
 
-    def save(
-        self,
-        step: int,
-        parts: dict[str, State],
-        version: int = manifest.VERSION,
-        started_s: float | None = None,
-    ) -> float:
+    def save(self, step: int, parts: dict[str, State], started_s: float | None = None) -> float:
         """Start an asynchronous checkpoint: copy the state to host memory, write in a thread.
 
         Local.
@@ -226,7 +220,7 @@ class Checkpointer:
         """
         assert self.phase == "idle", f"save at step {step} while {self.phase} step {self._step}"
         self._started_s = time.monotonic() if started_s is None else started_s
-        snapshot = self._snapshot_memory.take_snapshot(step, parts, version)
+        snapshot = self._snapshot_memory.take_snapshot(step, parts)
         self._step = step
         self.is_withheld = self.withholds_saves
         self._bytes = snapshot.nbytes

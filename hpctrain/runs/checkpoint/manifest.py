@@ -48,22 +48,10 @@ log = logging.getLogger(__name__)
 
 FORMAT = "hpctrain-checkpoint"
 VERSION = 1
-"""The format version of all files of a checkpoint. It is checked before anything else."""
-VERSION_CHANNELS_LAST = 2
-"""The version of state.json if flat vectors hold weights channels-last (`state.CHANNELS_LAST`). A
-reader of version 1 would misinterpret those vectors.
-"""
-VERSION_EXTENDED = 3
-"""The version of state.json if a component has extra state or differs between ranks (`state.EXTRA`,
-`state.PER_RANK`). A reader of version 2 would drop that state.
-"""
-VERSION_SHARDED_RULES = 4
-"""The version of state.json if a synchronization rule saves its state in shards. A reader of
-version 3 would not find that state.
-"""
-VERSION_SHARED_WRITERS = 5
-"""The version of state.json if ranks write tensors for each other (`writers.py`, `compact.py`). A
-reader of version 4 would look for them in the wrong files.
+"""The format version of a checkpoint's files but state.json. It is checked before anything else."""
+STATE_VERSION = 6
+"""The format version of state.json. It also rises when a training rule changes, so that no hpctrain
+resumes a run under rules that it has left (`migrations/training_rules.py`).
 """
 MANIFEST_FILE = "manifest.json"
 STATE_FILE = "state.json"

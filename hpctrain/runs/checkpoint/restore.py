@@ -145,7 +145,8 @@ def load_checkpoint_states(
     for key, placed in tensors.items():
         part, name = key.split("/", 1)
         parts.setdefault(part, State()).tensors[name] = placed
-    return upgrade_checkpoint({part: strip_wrappers(state) for part, state in parts.items()})
+    parts = {part: strip_wrappers(state) for part, state in parts.items()}
+    return upgrade_checkpoint(parts, index["format"])
 
 
 def _check_same_components(folder: Path, saved: Collection[str], now: Collection[str]) -> None:
@@ -263,9 +264,14 @@ def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
     Raises:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
-    parts = read_checkpoint_index(folder / STATE_FILE)["parts"]
-    states = {part: State(counters=_decode_json_scalars(saved)) for part, saved in parts.items()}
-    return upgrade_checkpoint(states)
+    index = read_checkpoint_index(folder / STATE_FILE)
+    parts = {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
+    return upgrade_checkpoint(parts, index["format"])
+
+
+def read_state_version(folder: Path) -> int:
+    """Return the format version of a verified checkpoint's state.json. Local."""
+    return int(read_checkpoint_index(folder / STATE_FILE)["format"])
 
 
 def _decode_json_scalars(content: dict[str, Any]) -> dict[str, Counter]:

@@ -14,9 +14,9 @@ import torch
 from hpctrain.params.vector_ops import empty_vector
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
-from hpctrain.runs.checkpoint.manifest import REPLICATED_FILE, STATE_FILE, VERSION
+from hpctrain.runs.checkpoint.manifest import REPLICATED_FILE, STATE_FILE, STATE_VERSION, VERSION
 from hpctrain.runs.checkpoint.tensor_writer import write_safetensors
-from hpctrain.state import CHANNELS_LAST, EXTRA, PER_RANK, Counter, Placed, State
+from hpctrain.state import Counter, Placed, State
 
 _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
 
@@ -54,7 +54,6 @@ class CheckpointSnapshot:
     """This rank's per_rank, shard and pieces tensors, and the shared tensors that it owns."""
     entries: dict[str, TensorMetadata]
     counters: dict[str, dict[str, Counter]]
-    version: int = VERSION
 
     @property
     def nbytes(self) -> int:
@@ -76,9 +75,7 @@ class CheckpointHostBuffers:
         self.size = size
         self._buffers: dict[str, torch.Tensor] = {}
 
-    def take_snapshot(
-        self, step: int, parts: dict[str, State], version: int = VERSION
-    ) -> CheckpointSnapshot:
+    def take_snapshot(self, step: int, parts: dict[str, State]) -> CheckpointSnapshot:
         """Copy this rank's checkpoint data to host memory, to be written in the background.
 
         The buffers of the previous snapshot are overwritten.
@@ -86,20 +83,12 @@ class CheckpointHostBuffers:
         Args:
             step: The step after which the state was taken.
             parts: The states by component name.
-            version: The lowest format version that state.json may have.
 
         Raises:
             ValueError: A name, placement, resize rule or counter cannot be stored.
         """
         snapshot = CheckpointSnapshot(
-            step,
-            self.rank,
-            self.size,
-            replicated={},
-            local={},
-            entries={},
-            counters={},
-            version=version,
+            step, self.rank, self.size, replicated={}, local={}, entries={}, counters={}
         )
         gpus = self._copy_states_to_host(snapshot, parts)
         saved = snapshot.replicated | snapshot.local
@@ -222,10 +211,7 @@ def write_snapshot(snapshot: CheckpointSnapshot, folder: Path) -> None:
 
 
 def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
-    """Serialize a checkpoint's state.json: step, world size, scalars and tensor metadata.
-
-    The lowest format version that can represent the content is used.
-    """
+    """Serialize a checkpoint's state.json: step, world size, scalars and tensor metadata."""
     parts: dict[str, Any] = {}
     for part, counters in snapshot.counters.items():
         encoded = {name: scalar_to_json(f"{part}/{name}", v) for name, v in counters.items()}
@@ -233,15 +219,12 @@ def _encode_state_json(snapshot: CheckpointSnapshot) -> bytes:
     for key, entry in snapshot.entries.items():
         part, name = key.split("/", 1)
         parts[part]["tensors"][name] = _tensor_metadata_to_dict(entry)
-    names = {name for counters in snapshot.counters.values() for name in counters}
-    is_channels_last = any(name.startswith(CHANNELS_LAST) for name in names)
-    version = manifest.VERSION_CHANNELS_LAST if is_channels_last else VERSION
-    if EXTRA in names or PER_RANK in names:
-        version = manifest.VERSION_EXTENDED
-    if any(e.pieces and key.startswith(("sync/", "sync.")) for key, e in snapshot.entries.items()):
-        version = manifest.VERSION_SHARDED_RULES
-    version = max(version, snapshot.version)
-    content = {"format": version, "step": snapshot.step, "size": snapshot.size, "parts": parts}
+    content = {
+        "format": STATE_VERSION,
+        "step": snapshot.step,
+        "size": snapshot.size,
+        "parts": parts,
+    }
     return json.dumps(content, indent=1, allow_nan=False).encode()
 
 

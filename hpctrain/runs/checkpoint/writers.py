@@ -51,16 +51,13 @@ def spread_over_nodes(ranks: Sequence[int], topology: Topology) -> list[int]:
 
 def assign_writers(
     comm: Communicator, parts: Mapping[str, State], checksums: Mapping[str, Mapping[str, str]]
-) -> tuple[dict[str, State], bool]:
-    """Name the writer of each shared tensor in `Placed.owner`. Collective.
+) -> dict[str, State]:
+    """Return the states with the writer of each shared tensor in `Placed.owner`. Collective.
 
     Args:
         comm: All ranks.
         parts: The states that are being saved, by component.
         checksums: The checksums that are known already, by component and tensor name.
-
-    Returns:
-        The states, and whether at least two ranks hold equal copies of a group of tensors.
     """
     groups = dict(_shared_groups(parts))
     # A claim is a hash of a group's tensors. Ranks with the same claim hold equal copies.
@@ -87,9 +84,7 @@ def assign_writers(
             expected = _ranks_with_copies(comm, parts, kind)
             if set(equal).issuperset(expected):
                 holders[part, kind] = expected
-    all_claims = [claim for other in by_rank for claim in other.items()]
-    is_any_shared = len(set(all_claims)) < len(all_claims)  # two ranks make the same claim
-    return _with_owners(parts, groups, holders, comm.topology), is_any_shared
+    return _with_owners(parts, groups, holders, comm.topology)
 
 
 def predict_own_tensors(comm: Communicator, parts: Mapping[str, State]) -> dict[str, State]:

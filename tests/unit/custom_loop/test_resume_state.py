@@ -150,11 +150,11 @@ def test_an_export_has_unwrapped_names_and_includes_extra_state(tmp_path):
     assert (exported.keys(), exported["4._extra_state"]) == (net.state_dict().keys(), 12)
 
 
-def test_only_checkpoints_with_extra_state_get_the_newer_format_number(tmp_path):
+def test_every_checkpoint_has_a_format_number_that_release_0_11_refuses(tmp_path):
     for name, net in (("plain", mlp()), ("extra", mlp().append(Ramp()))):
         run_threads(1, lambda comm, n=name, net=net: run(Script(net), comm, tmp_path / n))
     states = [newest(tmp_path / name) / "state.json" for name in ("plain", "extra")]
-    assert [json.loads(state.read_text())["format"] for state in states] == [1, 3]
+    assert [json.loads(state.read_text())["format"] for state in states] == [6, 6]
 
 
 def test_unsupported_extra_state_causes_a_warning(tmp_path):

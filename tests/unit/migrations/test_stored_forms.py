@@ -28,7 +28,7 @@ def test_a_loader_of_a_single_loop_gets_its_passes_in_the_iteration(position, do
         "loader": State(counters={CONTENT: text}),
         "other": State(counters={CONTENT: serialize({"best": 1}, "other")[0]}),
     }
-    upgrade_checkpoint(parts)
+    upgrade_checkpoint(parts, version=1)
     loader, other = (deserialize(parts[n].counters[CONTENT], []) for n in ("loader", "other"))
     assert loader == {"passes": 3, "batch": 1, "sampler": None, "done": done}
     assert other == {"best": 1}

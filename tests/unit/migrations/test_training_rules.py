@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from hpctrain.migrations.training_rules import TRAINING_RULES, allow_adam_rule, has_earlier_rules
+from hpctrain.migrations.training_rules import allow_adam_rule, has_earlier_rules
+from hpctrain.runs.checkpoint.manifest import STATE_VERSION
 from hpctrain.state import State
 
 SCRIPT = {"loop": {}, "random": {}, "random.marks": {}}
@@ -39,12 +40,15 @@ def make_parts(counters):
 
 @pytest.mark.parametrize(("counters", "expected"), CASES.values(), ids=CASES)
 def test_earlier_rules_are_recognized_until_the_run_is_saved_again(counters, expected):
-    assert has_earlier_rules(make_parts(counters)) == expected
-    assert not has_earlier_rules(make_parts(counters | {"random": TRAINING_RULES}))
+    assert has_earlier_rules(make_parts(counters), 5) == expected
+    assert not has_earlier_rules(make_parts(counters), STATE_VERSION)
 
 
-@pytest.mark.parametrize(("others", "rule"), [({"loop": {}}, "adam"), (SCRIPT, None)])
-def test_only_a_run_with_earlier_rules_gains_the_rule_for_adam(others, rule):
+@pytest.mark.parametrize(
+    ("others", "version", "rule"),
+    [({"loop": {}}, 1, "adam"), (SCRIPT, 5, None), ({"loop": {}}, STATE_VERSION, None)],
+)
+def test_only_a_run_with_earlier_rules_gains_the_rule_for_adam(others, version, rule):
     parts = make_parts(others | {"exchange.0": TOPK})
-    allow_adam_rule(parts)
+    allow_adam_rule(parts, version)
     assert parts["exchange.0"].counters.get("rule") == rule

@@ -144,7 +144,7 @@ def test_a_folder_of_a_newer_release_is_refused_and_left_unchanged(tmp_path, nam
     assert content_of(run) == before
 
 
-@pytest.mark.parametrize(("name", "bump_format"), [("state.json", 6), ("rank-00000.json", 2)])
+@pytest.mark.parametrize(("name", "bump_format"), [("state.json", 7), ("rank-00000.json", 2)])
 def test_a_checkpoint_file_of_a_newer_format_is_refused(tmp_path, name, bump_format):
     run = tmp_path / "run"
     train(run)

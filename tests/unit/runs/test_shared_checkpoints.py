@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 from pathlib import Path
 
@@ -73,7 +72,6 @@ def test_equal_tensors_are_written_once_by_different_nodes_and_read_once(tmp_pat
     writers_in_turn = ["replicated", "rank-00002", "rank-00004", "rank-00001", "rank-00003"]
     assert stored_elements(path, "table/") == dict.fromkeys(writers_in_turn, N)
     assert list(stored_elements(path, "model/").values()) == [2 * N] * 6
-    assert json.loads((path / "state.json").read_text())["format"] == 5
     assert load(path, 6, states) == [values(states(rank)) for rank in range(6)]
     assert sum(read_elements) == sum(stored_elements(path, "").values())
 

@@ -47,7 +47,7 @@ def test_a_legacy_clock_without_summed_samples_resumes():
     """Release 0.1.0 stored a rank's steps and samples, or their mean over ranks."""
     local = Placed(torch.tensor([12.0, 190.0], dtype=torch.float64), "per_rank", "mean")
     clock = TrainingClock(1000, 4000, None, asynchronous=True)
-    parts = upgrade_checkpoint({"clock": State({"own": local}, {"step": 10, "samples": 640})})
+    parts = upgrade_checkpoint({"clock": State({"own": local}, {"step": 10, "samples": 640})}, 1)
     clock.load_state(parts["clock"])
     assert (clock.local_step, clock.samples) == (12, 640)
     clock.count_step(64, 16)
