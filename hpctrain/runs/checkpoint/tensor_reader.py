@@ -161,5 +161,6 @@ def read_checkpoint_index(path: Path) -> dict[str, Any]:
     with raise_transient_read_errors(path):
         content: dict[str, Any] = json.loads(path.read_bytes())
     supported = manifest.STATE_VERSION if path.name == manifest.STATE_FILE else manifest.VERSION
-    check_format_version(content.get("format"), supported, path)
+    version = content.setdefault("format", 1)  # a file without a version has the first
+    check_format_version(version, supported, path)
     return content
