@@ -35,9 +35,9 @@ def _read_minimum_versions() -> list[tuple[str, str]]:
         requirements = metadata.requires("hpctrain") or []
     except metadata.PackageNotFoundError:  # a source folder that is not installed
         return []
-    # A semicolon marks an extra, or a requirement of some Python versions only.
-    unconditional = [requirement for requirement in requirements if ";" not in requirement]
-    return re.findall(r"^([\w-]+).*>=([\d.]+)", "\n".join(unconditional), re.MULTILINE)
+    # A requirement with a semicolon, which marks an extra or a Python version, does not match.
+    matches = (re.fullmatch(r"([\w-]+)(?:<[\d.]+,)?>=([\d.]+)", text) for text in requirements)
+    return [(found[1], found[2]) for found in matches if found]
 
 
 def _version_numbers(version: str) -> list[int]:
