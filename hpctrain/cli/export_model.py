@@ -27,8 +27,9 @@ def export(
     ] = None,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
+    from hpctrain.runs.adapter_files import export_adapter
     from hpctrain.runs.checkpoint import atomic_io, manifest
-    from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config
+    from hpctrain.runs.hf_model_files import PRETRAINED_DIR, copy_hf_files, has_hf_config
     from hpctrain.runs.model_export import MODEL_FILE, export_model
     from hpctrain.runs.status_text import read_last_step
 
@@ -53,7 +54,7 @@ def export(
             copy_hf_files(run_folder, out.parent)
         export_model(source, out)
         if as_folder:
-            export_adapter(run_folder, out.parent)
+            export_adapter(run_folder / PRETRAINED_DIR, out.parent)
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
     print_escaped(f"{out}: the model after step {step:,}")
@@ -91,8 +92,9 @@ def _check_outputs(
     """Refuse a model file `out`, or the files beside it in a folder, if they would do harm."""
     from hpctrain.cli.earlier_outputs import is_export
     from hpctrain.cli.output_files import check_output_file
+    from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
     from hpctrain.runs.checkpoint.manifest import MANIFEST_FILE
-    from hpctrain.runs.hf_model_files import ADAPTER_MODEL_FILE, PRETRAINED_DIR
+    from hpctrain.runs.hf_model_files import PRETRAINED_DIR
 
     enclosing = out.resolve().parents[: 2 if as_folder else 1]
     if any((folder / MANIFEST_FILE).exists() for folder in enclosing):

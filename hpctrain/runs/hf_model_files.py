@@ -7,37 +7,33 @@ hub or its cache.
 from __future__ import annotations
 
 import copy
-import json
 import os
 import shutil
-from importlib import import_module
 from pathlib import Path
 from typing import Any
-
-from safetensors import safe_open
 
 from hpctrain.data.config import ImageFolder, Source
 from hpctrain.data.sources.image_folder import make_hf_image_processor
 from hpctrain.data.sources.tokenizer import load_tokenizer
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.migrations.run_files import lacks_image_classes
-from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
-from hpctrain.params.module_state import unwrapped_state_dict
+from hpctrain.models.hugging_face import is_hf_model, package_of
 from hpctrain.redaction import redact_given_secrets
+from hpctrain.runs.adapter_files import (
+    ADAPTER_CONFIG_FILE,
+    ADAPTER_NAMES_FILE,
+    has_adapter,
+    save_adapter_config,
+)
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
-from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 
 PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
-ADAPTER_MODEL_FILE = "adapter_model.safetensors"
 _CONFIG_FILE = "config.json"
-_ADAPTER_CONFIG_FILE = "adapter_config.json"
-_CONFIG_FILES = (_CONFIG_FILE, _ADAPTER_CONFIG_FILE)
+_CONFIG_FILES = (_CONFIG_FILE, ADAPTER_CONFIG_FILE)
 """A folder has only one of these files. With both, transformers would load model.safetensors as the
 adapter's base model.
 """
-_ADAPTER_NAMES_FILE = "adapter_names.json"
-"""Maps peft's name for each tensor of the adapter to its name in model.safetensors."""
 
 
 def has_hf_config(run_folder: Path) -> bool:
@@ -54,16 +50,15 @@ def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> Non
         data: The run's [data] section.
         step: The step at which the run starts. A resumed run keeps the files that it has.
     """
-    has_adapter = hasattr(module, "peft_config") and "peft" in map(package_of, module.modules())
-    if not has_adapter and not is_hf_model(module):
+    if not has_adapter(module) and not is_hf_model(module):
         return
     is_outdated = isinstance(data, ImageFolder) and lacks_image_classes(run_folder / PRETRAINED_DIR)
     if step and has_hf_config(run_folder) and not is_outdated:
         return
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
-        if has_adapter:
-            _save_adapter_config(module, partial)
+        if has_adapter(module):
+            save_adapter_config(module, partial)
         else:
             _save_model_config(module, partial)
         if tokenizer := getattr(data, "tokenizer", None):
@@ -92,56 +87,6 @@ def _save_model_config(module: Any, folder: Path) -> None:
         generation_config.save_pretrained(folder)
 
 
-def _save_adapter_config(module: Any, folder: Path) -> None:
-    """Save an adapter's config, and the names of the tensors that peft saves for it."""
-    adapter, *others = module.peft_config
-    state = unwrapped_state_dict(module)
-    name_by_id = {id(tensor): name for name, tensor in state.items()}
-    selected = import_module("peft").get_peft_model_state_dict(module, state, adapter)
-    # peft's files have this prefix also for a model that `add_adapter` has left unwrapped.
-    prefix = "base_model.model." if unwrap_peft(module) is module else ""
-    names = {prefix + key: name_by_id.get(id(tensor)) for key, tensor in selected.items()}
-    if others or None in names.values():
-        raise UsageError(
-            "the model has several adapters, or one whose tensors peft computes when it saves; "
-            "after the run, call hpctrain.load(RUN).save_pretrained(FOLDER)"
-        )
-    # Only the model's `save_pretrained` writes a complete adapter config. It also writes the
-    # untrained weights, which are deleted again.
-    untrained = folder / "untrained"
-    module.save_pretrained(untrained)
-    next(untrained.rglob(_ADAPTER_CONFIG_FILE)).replace(folder / _ADAPTER_CONFIG_FILE)
-    shutil.rmtree(untrained)
-    write_atomic(folder / _ADAPTER_NAMES_FILE, json.dumps(names).encode())
-    # Addresses identify the tensors, because tied weights have several names.
-    saved = {tensor.data_ptr() for tensor in selected.values()}
-    missing = [
-        name
-        for name, parameter in module.named_parameters()
-        if parameter.requires_grad and parameter.data_ptr() not in saved
-    ]
-    if missing:
-        raise UsageError(  # from_pretrained would load another model than the trained one
-            f"the adapter would lack {len(missing)} trained tensor(s) of the base model, such as "
-            f"{missing[0]}. List their layers in peft's modules_to_save, or load the whole model "
-            "with hpctrain.load(RUN)"
-        )
-
-
-def export_adapter(run_folder: Path, out: Path) -> None:
-    """Write the run's adapter, if any, from the model.safetensors of an export folder.
-
-    Raises:
-        OSError: The file cannot be written.
-    """
-    names_file = run_folder / PRETRAINED_DIR / _ADAPTER_NAMES_FILE
-    if names_file.is_file():
-        names = json.loads(names_file.read_bytes())
-        with safe_open(out / MODEL_FILE, "pt") as model:
-            tensors = {key: model.get_tensor(name) for key, name in names.items()}
-        write_model_safetensors(tensors, out / ADAPTER_MODEL_FILE)
-
-
 def copy_hf_files(run_folder: Path, out: Path) -> None:
     """Copy the run's Hugging Face config and preprocessing, if any, to an export folder.
 
@@ -165,7 +110,7 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
             f"{config} is not a model's configuration and would be overwritten; name another folder"
         )
     for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
-        if file.is_file() and file.name != _ADAPTER_NAMES_FILE:
+        if file.is_file() and file.name != ADAPTER_NAMES_FILE:
             target = out / file.relative_to(run_folder / PRETRAINED_DIR)
             content = file.read_bytes()
             if not target.is_file() or target.read_bytes() != content:

@@ -18,9 +18,10 @@ from hpctrain.errors import (
     WriteError,
     warn_user,
 )
+from hpctrain.runs.adapter_files import export_adapter
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.experiment.arguments import find_own_arguments
-from hpctrain.runs.hf_model_files import copy_hf_files, export_adapter, has_hf_config, save_hf_files
+from hpctrain.runs.hf_model_files import PRETRAINED_DIR, copy_hf_files, has_hf_config, save_hf_files
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
@@ -260,7 +261,7 @@ def _export_final_model(ctx: TrainingContext) -> None:
         # The run folder is also the folder of this export.
         copy_hf_files(folder, folder)
         write_model_safetensors(tensors, folder / MODEL_FILE)
-        export_adapter(folder, folder)
+        export_adapter(folder / PRETRAINED_DIR, folder)
     except OSError as error:
         is_saved = ctx.run_manager.checkpointer.saved_step == ctx.clock.step
         later = "; `hpctrain export` does it later" if is_saved else ""
