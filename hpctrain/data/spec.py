@@ -49,6 +49,12 @@ class Spec:
     """True if NaN marks a missing regression target, which counts in neither loss nor rmse."""
     channels_last: tuple[str, ...] = ()
     """Holds "inputs" or "targets" if their channels were moved from the last axis to the first."""
+    by_name: bool = False
+    """True if a batch's inputs are a dictionary of a Hugging Face model's arguments, `labels`
+    included, and the model computes the loss. The batch's targets are then empty.
+    """
+    pad_token_id: int | None = None
+    """The token with which such batches are padded, for a model that names none itself."""
 
     @property
     def sample_values(self) -> int:

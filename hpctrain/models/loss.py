@@ -31,6 +31,7 @@ from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_loss
 from hpctrain.models.hugging_face import is_hf_model
+from hpctrain.models.model_loss import compute_model_loss, count_targets, uses_model_loss
 from hpctrain.params.complex_tensors import find_complex_tensors
 
 Result = TypeVar("Result")
@@ -102,6 +103,8 @@ def per_sample_loss(
         if on_result:
             on_result(returned)
         return loss_B, correct_B
+    if spec.by_name:
+        return compute_model_loss(module, custom_loss_args(inputs, targets)[0], dtype)
     if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(
             "no built-in loss fits these data. Give the model a method per_sample_loss(inputs, "
@@ -174,7 +177,7 @@ def is_loss_per_token_or_pixel(module: nn.Module, spec: Spec) -> bool:
     """
     if hasattr(module, "per_sample_loss"):
         return hasattr(module, "counts")
-    return spec.many_labels or spec.ignore_index is not None
+    return spec.by_name or spec.many_labels or spec.ignore_index is not None
 
 
 def count_loss_targets(
@@ -194,6 +197,8 @@ def count_loss_targets(
     """
     if not is_loss_per_token_or_pixel(module, spec):
         return len(inputs)
+    if uses_model_loss(module, spec):
+        return float(count_targets(module, custom_loss_args(inputs, targets)[0]))
     custom: Callable[..., Any] | None = getattr(module, "counts", None)
     if custom is not None:
         return float(torch.as_tensor(custom(*custom_loss_args(inputs, targets))).sum())
@@ -240,6 +245,8 @@ def regression_rmse(
     if spec.task != "regression" or hasattr(module, "per_sample_loss"):
         return {}
     unit = spec.target_std[0] if len(spec.target_std) == 1 else 1.0
+    if spec.by_name:  # the loss of Transformers is the mean squared error
+        return {"rmse": unit * math.sqrt(loss)}
     n_values = spec.n_outputs - gaps
     # The factor 2 undoes the ½ in the loss.
     return {"rmse": unit * math.sqrt(2 * loss / n_values) if n_values else math.nan}

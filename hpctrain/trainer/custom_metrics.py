@@ -24,6 +24,7 @@ from hpctrain.models.loss import (
     custom_loss_args,
     to_original_units,
 )
+from hpctrain.models.model_loss import IGNORED_LABEL, compute_logits_and_labels, uses_model_loss
 from hpctrain.models.module_snapshot import SnapshotError, preserve_module
 from hpctrain.runs.metrics.metric_name_checks import REFUSING_STEPS
 from hpctrain.trainer.training_context import TrainingContext
@@ -60,8 +61,8 @@ class CustomMetrics:
         """
         if self._function_name:
             with self._ctx.autocast():
-                outputs = _compute_model_outputs(self._ctx.flat.module, inputs, targets)
-            pair = map_tensors([outputs, _select_targets(targets)], _to_numpy_compatible)
+                pair = _compute_outputs_and_targets(self._ctx, inputs, targets)
+            pair = map_tensors(pair, _to_numpy_compatible)
             if self._ctx.spec.target_std:
                 pair = map_tensors(pair, lambda tensor: to_original_units(tensor, self._ctx.spec))
             if self._indices:
@@ -125,7 +126,7 @@ def describe_metrics_memory(ctx: TrainingContext) -> str:
         with preserve_module(module), force_eager_mode():
             module.eval()
             inputs, targets = (part.to(ctx.device) for part in samples.batch(rows, epoch=0))
-            pair = [_compute_model_outputs(module, inputs, targets), _select_targets(targets)]
+            pair = _compute_outputs_and_targets(ctx, inputs, targets)
     except SnapshotError as error:
         return f"the check of the memory for evaluate.metrics was skipped, because {error}"
     except Exception:  # noqa: BLE001 - it recurs in the first validation, with a better message
@@ -140,6 +141,17 @@ def describe_metrics_memory(ctx: TrainingContext) -> str:
         f"needs about {_PEAK_FACTOR} times that, but this node has {format_bytes(available)} free. "
         "Return the metrics from per_sample_loss in a dictionary instead, or lower data.limit_test"
     )
+
+
+def _compute_outputs_and_targets(
+    ctx: TrainingContext, inputs: BatchData, targets: BatchData
+) -> list[Any]:
+    """Return the two arguments of the user's metric function for one batch."""
+    module = ctx.flat.module
+    if uses_model_loss(module, ctx.spec):
+        with torch.no_grad():
+            return compute_logits_and_labels(module, _unwrap_batch(cast_inputs(inputs, module)))
+    return [_compute_model_outputs(module, inputs, targets), _select_targets(targets)]
 
 
 def _compute_model_outputs(module: torch.nn.Module, inputs: BatchData, targets: BatchData) -> Any:
@@ -182,7 +194,8 @@ def _concat_nested_batches(parts: Sequence[Any], ctx: TrainingContext) -> Any:
     All batches must have the same structure. The result has the container types of the first one.
     """
     leaves = zip(*(iter_leaves(part) for part in parts), strict=True)
-    concatenated = iter([_concat_padded(tensors, ctx.spec.ignore_index) for tensors in leaves])
+    padding = IGNORED_LABEL if ctx.spec.by_name else ctx.spec.ignore_index
+    concatenated = iter([_concat_padded(tensors, padding) for tensors in leaves])
     # `map_tensors` visits the tensors in the same order as `iter_leaves`.
     return map_tensors(parts[0], lambda _: next(concatenated))
 
