@@ -109,7 +109,7 @@ class DataError(HpctrainError):
 
 
 class DataMismatchError(DataError):
-    """The data have changed since the checkpoint, or arrays do not pair. No job retries this."""
+    """The data have changed, arrays do not pair, or a model is damaged. No job retries this."""
 
 
 class DataWorkerLostError(DataError):

@@ -18,6 +18,7 @@ from hpctrain.models.pretrained import (
     load_pretrained_model,
     switch_off_kv_cache,
 )
+from hpctrain.models.pretrained_loading import explain_loading_errors
 from hpctrain.models.training_modes import switch_hf_models_to_training
 
 if TYPE_CHECKING:
@@ -39,11 +40,11 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
             a module, has uninitialized lazy layers or does not fit the data.
     """
     if config.uses_from_pretrained:
-        module = load_pretrained_model(config)
+        module = load_pretrained_model(config, is_new_run=is_new_run)
     else:
         # Record `eval()` calls during the import too, since importing may build a part of the
         # model.
-        with record_eval_calls():
+        with record_eval_calls(), explain_loading_errors(config.kind):
             target = import_user_object(f'model.kind = "{config.kind}"', config.kind)
             positional = [spec] if _takes_spec(target, config.args) else []
             build = import_user_function("model", config.kind, *positional, **config.args)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -12,11 +13,11 @@ from torch import nn
 
 from hpctrain.config_base import import_user_function
 from hpctrain.data.config import Source, Text
-from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
-from hpctrain.errors import ConfigError, DataError, warn_user
+from hpctrain.errors import BackendError, ConfigError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
+from hpctrain.models.pretrained_loading import call_from_pretrained
 
 if TYPE_CHECKING:
     from hpctrain.models.config import CustomModel
@@ -25,22 +26,20 @@ _MAX_BYTE_VOCABULARY = 512
 """The largest vocabulary of a byte-level model, including special tokens and padding."""
 
 
-def load_pretrained_model(config: CustomModel) -> Any:
+def load_pretrained_model(config: CustomModel, *, is_new_run: bool = True) -> Any:
     """Call the configured `from_pretrained` method with `[model.args]` and return the model.
 
     Raises:
-        ConfigError: The method is missing or rejects the arguments.
-        DataError: The model's files are not on this node and cannot be downloaded.
+        ConfigError: The method is missing or rejects the arguments, or the weights do not fit.
+        DataError: The model's files are damaged, or not on this node and cannot be downloaded.
+        BackendError: A library is not installed.
     """
+    if config.kind.startswith("transformers:") and not find_spec("transformers"):
+        raise BackendError(
+            f'model.kind = "{config.kind}" needs transformers: pip install transformers'
+        )
     load = import_user_function("model", config.kind, **config.args)
-    try:
-        return load(**config.args)
-    except OSError as error:
-        raise DataError(
-            f'model.kind = "{config.kind}" cannot load the model: {error}\n{OFFLINE_ADVICE}'
-        ) from error
-    except (TypeError, ValueError) as error:
-        raise ConfigError(f'model.kind = "{config.kind}" refuses [model.args]: {error}') from error
+    return call_from_pretrained(load, config.kind, config.args, is_new_run=is_new_run)
 
 
 def switch_off_kv_cache(module: Any) -> None:
