@@ -20,6 +20,9 @@ SetOption = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON instead of text.")]
+Best = Annotated[
+    bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")
+]
 RunArgument = Annotated[
     Path, typer.Argument(metavar="RUN", help="A run folder, e.g. runs/digits-001.")
 ]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import typer
 
-from hpctrain.cli.arguments import Checkpoint, Json, SetOption
+from hpctrain.cli.arguments import Best, Checkpoint, Json, SetOption
 from hpctrain.cli.console_output import print_escaped, unmute_stderr_on_all_ranks
 from hpctrain.cli.saved_config import load_run_config
 
@@ -19,7 +19,9 @@ _EVALUATION_OVERRIDES = (
 """Overrides that turn off training-only settings, so that any world size can evaluate a run."""
 
 
-def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> None:
+def evaluate(
+    run: Checkpoint, best: Best = False, set_: SetOption = None, json_: Json = False
+) -> None:
     """Evaluate a run's model on the validation set.
 
     To evaluate the model on a different dataset, override the data settings with --set.
@@ -43,7 +45,7 @@ def evaluate(run: Checkpoint, set_: SetOption = None, json_: Json = False) -> No
         )
     loaded = load_run_config(folder, [*(set_ or []), *_EVALUATION_OVERRIDES])
     unmute_stderr_on_all_ranks()
-    evaluation = call_on_all_ranks(lambda world: evaluate_checkpoint(loaded, world, run))
+    evaluation = call_on_all_ranks(lambda world: evaluate_checkpoint(loaded, world, run, best=best))
     if json_:
         print_escaped(json.dumps(asdict(evaluation)))
     else:

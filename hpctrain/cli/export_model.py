@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import Checkpoint
+from hpctrain.cli.arguments import Best, Checkpoint
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.errors import UsageError, WriteError
 
@@ -22,33 +22,40 @@ def export(
         typer.Argument(
             metavar="FILE",
             help="Output file. For a Hugging Face model you can instead name a folder, which "
-            "from_pretrained then loads. Default: model.safetensors in the run folder.",
+            "from_pretrained then loads. Default: model.safetensors in the run folder, or "
+            "model-best.safetensors with --best.",
         ),
     ] = None,
+    best: Best = False,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
     from hpctrain.runs.adapter_files import export_adapter
+    from hpctrain.runs.best_model import find_best_model
     from hpctrain.runs.checkpoint import atomic_io, manifest
     from hpctrain.runs.hf_model_files import PRETRAINED_DIR, copy_hf_files, has_hf_config
     from hpctrain.runs.model_export import MODEL_FILE, export_model
     from hpctrain.runs.status_text import read_last_step
 
-    checkpoint = manifest.find_checkpoint_at_path(run)
-    run_folder = checkpoint.path.parent.parent  # above checkpoints/
+    if best:
+        source, step = find_best_model(run)
+        run_folder = run
+    else:
+        checkpoint = manifest.find_checkpoint_at_path(run)
+        source, step = checkpoint.path, checkpoint.step
+        run_folder = source.parent.parent  # above checkpoints/
     pretrained = has_hf_config(run_folder)
-    names_run = checkpoint.path != run  # False if the argument is the checkpoint itself
+    is_newest = not best and source != run  # the argument may be the checkpoint itself
     is_named = out is not None
     if out is None:
-        # The export of a named checkpoint must not replace that of the run's final model.
-        step_file = f"model-{checkpoint.path.name}.safetensors"
-        out = run_folder / (MODEL_FILE if names_run else step_file)
+        # The export of another model must not replace that of the run's final model.
+        step_file = f"model-{source.stem}.safetensors"
+        out = run_folder / (MODEL_FILE if is_newest else step_file)
     elif pretrained and out.suffix != ".safetensors":
         out /= MODEL_FILE
     as_folder = pretrained and out.name == MODEL_FILE
-    _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=names_run)
-    source, step = checkpoint.path, checkpoint.step
-    if names_run:
-        source, step = _find_newest_model(run_folder, source, step)
+    _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=is_newest)
+    if is_newest:
+        source, step = _find_newest_model(run_folder, source, checkpoint.step)
     try:
         if as_folder:
             copy_hf_files(run_folder, out.parent)
@@ -57,8 +64,9 @@ def export(
             export_adapter(run_folder / PRETRAINED_DIR, out.parent)
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
-    print_escaped(f"{out}: the model after step {step:,}")
-    if names_run and (final_step := read_last_step(run_folder)) > step:
+    when = "" if step is None else f" after step {step:,}"
+    print_escaped(f"{out}: the {'best ' if best else ''}model{when}")
+    if is_newest and step is not None and (final_step := read_last_step(run_folder)) > step:
         print_to_stderr(
             f"warning: the run reached step {final_step:,}, but its newest good checkpoint "
             f"is of step {step:,}: the exported model lacks the steps in between"
@@ -68,7 +76,7 @@ def export(
         return
     print_escaped(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
     if pretrained:
-        command = f"hpctrain export {quote(str(run))} FOLDER"
+        command = f"hpctrain export {quote(str(run))} FOLDER{' --best' if best else ''}"
         print_escaped(f"for from_pretrained, name a folder: {command}")
 
 

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from hpctrain.cli.arguments import RunArgument, SetOption
+from hpctrain.cli.arguments import Best, RunArgument, SetOption
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.saved_config import load_run_config
 from hpctrain.errors import UsageError
@@ -34,9 +34,7 @@ def predict(
             help="The .csv file to write; for arrays also .npy or .nc. Default: predictions.csv.",
         ),
     ] = None,
-    best: Annotated[
-        bool, typer.Option("--best", help="Use the model that evaluate.keep_best has kept.")
-    ] = False,
+    best: Best = False,
     keep: Annotated[
         list[str] | None,
         typer.Option(

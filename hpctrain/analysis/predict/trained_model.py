@@ -20,15 +20,11 @@ from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.module_snapshot import SnapshotError, preserve_generators
 from hpctrain.models.output_probe import OutputProbe
 from hpctrain.params.complex_tensors import cast_module
+from hpctrain.runs.best_model import find_best_model
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.data_description import DATA_FILE, DataDescription, read_data_description
 from hpctrain.runs.find_runs import suggest_nearby_runs
-from hpctrain.runs.model_export import (
-    BEST_MODEL_FILE,
-    MODEL_FILE,
-    check_is_final,
-    read_model_tensors,
-)
+from hpctrain.runs.model_export import MODEL_FILE, check_is_final, read_model_tensors
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run
@@ -101,7 +97,7 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
         module = build_module(run.model, data.spec, is_new_run=False)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
-        missing = _load_state(folder, module, saved)
+        missing = load_saved_state(folder, module, saved)
         module.eval()
     is_confirmed = bool(check and saved.probe and _check_probe(folder, module, saved.probe))
     if missing and check and not is_confirmed:
@@ -113,7 +109,7 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
     return TrainedModel(run, data, module)
 
 
-def _load_state(folder: Path, module: nn.Module, saved: SavedModel) -> list[str]:
+def load_saved_state(folder: Path, module: nn.Module, saved: SavedModel) -> list[str]:
     """Load the weights; return the names of the extra state that keeps its initial value."""
     current = module.state_dict()
     missing = []
@@ -164,11 +160,11 @@ def _check_probe(folder: Path, module: nn.Module, probe: OutputProbe) -> bool:
 def _read_weights(folder: Path, weights: str) -> SavedModel:
     if weights not in ("last", "best"):
         raise UsageError(f'weights = "{weights}": write "last" or "best"')
-    file = folder / (BEST_MODEL_FILE if weights == "best" else MODEL_FILE)
-    if weights == "best" and not file.is_file():
-        raise UsageError(f"{folder} has no best model; only a run with evaluate.keep_best has one")
+    if weights == "best":
+        return SavedModel.read(find_best_model(folder)[0])
+    file = folder / MODEL_FILE
     status = read_status(folder)
-    if weights == "last" and not (file.is_file() and status and status.state == "complete"):
+    if not (file.is_file() and status and status.state == "complete"):
         checkpoint = find_checkpoint_at_path(folder)
         check_is_final(folder, checkpoint.step)
         return read_model_tensors(checkpoint.path)
