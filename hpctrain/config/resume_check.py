@@ -14,7 +14,7 @@ from hpctrain.config.loader import LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
-from hpctrain.data.config import ArrayFiles, ImageFolder, ItemSource, NamedColumns, Source
+from hpctrain.data.config import ArrayFiles, ImageFolder, Images, ItemSource, NamedColumns, Source
 from hpctrain.errors import ConfigError, UsageError
 from hpctrain.exchange import Topk
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
@@ -24,7 +24,7 @@ from hpctrain.runs.file_formats import add_version_header
 from hpctrain.runs.status import RunStatus, read_status
 
 RESULT_AFFECTING_SECTIONS = {
-    "seed", "data", "model", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
+    "seed", "data", "model", "lora", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
 _TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
 _READING_KEYS = (
@@ -138,7 +138,7 @@ def _with_saved_defaults(run: Run, folder: Path) -> Run:
 
 def with_saved_class_labels(run: Run, folder: Path) -> Run:
     """Adjust a configuration so that a resumed run labels, reads and splits data as before."""
-    if not isinstance(run.data, ImageFolder | NamedColumns | ItemSource):
+    if not isinstance(run.data, Images | NamedColumns | ItemSource):
         return run
     try:
         saved = parse_toml(read_config_text(folder / "config.toml"), str(folder)).get("data")
@@ -155,6 +155,11 @@ def _find_saved_reading(data: Source, saved: dict[str, Any]) -> dict[str, Any]:
     fields = type(data).model_fields
     kept = [key for key in _READING_KEYS if key in fields]
     fixed = {}
+    if isinstance(data, Images) and saved.get("kind") == getattr(data, "kind", None):
+        # These may come from a pretrained model, whose files may have changed since.
+        kept += [key for key in _STATISTICS if saved.get(key)]
+        if isinstance(data, ImageFolder) and "side" in saved.keys() - data.model_fields_set:
+            kept.append("side")
     if isinstance(data, NamedColumns):
         kept += stored_config.list_verbatim_keys(saved)
     if isinstance(data, ArrayFiles) and saved.get("kind") == "arrays":

@@ -13,6 +13,7 @@ from hpctrain.data import DataConfig
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, ExchangeConfig, Topk
 from hpctrain.models import CustomModel, ModelConfig
+from hpctrain.models.lora_config import Lora
 from hpctrain.optimizer import AdamW, OptimizerConfig, Sgd
 from hpctrain.regularize import RegularizerConfig, require_fit
 from hpctrain.runs.config import CheckpointConfig, RecordConfig
@@ -52,6 +53,7 @@ class Run(Table):
     """Seed of the initial parameters, sample order, augmentation and dropout."""
     data: DataConfig
     model: ModelConfig
+    lora: Lora | None = None
     optimiser: OptimizerConfig = Sgd()
     lr: LrConfig
     batch: BatchConfig = Fixed(batch_global=128)
@@ -144,6 +146,13 @@ class Run(Table):
         self.exchange.require_fit(self.train, self.optimiser)
         self.lr.check_schedule_fits_budget(self.train)
         self.model.check_data_config(self.data)
+        is_pretrained = isinstance(self.model, CustomModel) and self.model.uses_from_pretrained
+        if self.lora and not is_pretrained:
+            raise ValueError(
+                f'[lora] adapts a pretrained Hugging Face model, and model.kind is "{self.model.kind}". '
+                'Name a method such as "transformers:AutoModelForCausalLM.from_pretrained", or '
+                "drop [lora] and call peft.get_peft_model in your model function"
+            )
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":
             raise ValueError(

@@ -33,6 +33,12 @@ def find_hf_models(module: nn.Module) -> list[Any]:
     return [model for child in module.children() for model in find_hf_models(child)]
 
 
+def list_new_parameters(model: nn.Module) -> list[str]:
+    """Return the names of the parameters that `from_pretrained` has not read from its files."""
+    # transformers sets this attribute on the parameters that it loads.
+    return [name for name, p in model.named_parameters() if not hasattr(p, "_is_hf_initialized")]
+
+
 def set_class_names(module: Any, classes: Sequence[str]) -> str:
     """Give a Hugging Face classifier the data's class names, unless it has its own.
 

@@ -33,6 +33,7 @@ from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_
 from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.models.model_loss import compute_model_loss, count_targets, uses_model_loss
 from hpctrain.params.complex_tensors import find_complex_tensors
+from hpctrain.params.frozen_base import find_frozen_base
 
 Result = TypeVar("Result")
 LossAndCorrect = tuple[Tensor, Tensor]
@@ -283,7 +284,9 @@ def call_no_grad_if_possible(compute: Callable[[], Result]) -> Result:
 def parameter_dtype(module: nn.Module) -> torch.dtype:
     """Return the real dtype of the module's first non-integer parameter, or float32."""
     dtypes = (p.real.dtype if p.is_complex() else p.dtype for p in module.parameters())
-    return next((dtype for dtype in dtypes if dtype.is_floating_point), torch.float32)
+    first = next((dtype for dtype in dtypes if dtype.is_floating_point), torch.float32)
+    # A LoRA model trains in float32, also if its frozen base is bfloat16.
+    return torch.promote_types(first, torch.float32) if find_frozen_base(module) else first
 
 
 def cast_inputs(part: BatchData, module: nn.Module) -> BatchData:

@@ -240,9 +240,11 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     # Two sequences that differ only in their second token.
     token = n_embeddings // 2
     inputs = torch.tensor([[token, token], [token, token - 1]], device=model.device)
-    if model.dtype != torch.float64:
-        # Half precision is too coarse for this test, and training converts the model anyway.
-        model.float()
+    # Half precision is too coarse for this test.
+    tensors = (*model.parameters(), *model.buffers())
+    halves = {t: t.dtype for t in tensors if t.dtype in (torch.float16, torch.bfloat16)}
+    for tensor in halves:
+        tensor.data = tensor.data.float()
     modes = {part: part.training for part in model.modules()}
     try:
         with torch.no_grad():
@@ -259,6 +261,8 @@ def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     finally:
         for part, mode in modes.items():
             part.training = mode
+        for tensor, dtype in halves.items():
+            tensor.data = tensor.data.to(dtype)
     logits = getattr(outputs, "logits", outputs)
     if not isinstance(logits, torch.Tensor):
         return False

@@ -5,6 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from hpctrain.params.frozen_base import find_frozen_base
+
 
 def view_as_real_if_complex(values: Tensor) -> Tensor:
     """View a complex tensor as real pairs, (..., 2); return other tensors unchanged."""
@@ -25,8 +27,10 @@ def cast_module(module: nn.Module, device: torch.device, dtype: torch.dtype) -> 
     """Move a module to a device, and give it the precision of `dtype`, float32 or float64.
 
     Complex parameters and buffers become complex64 or complex128, whereas `module.to(dtype)` would
-    discard their imaginary parts.
+    discard their imaginary parts. A LoRA model keeps the dtypes with which it was built.
     """
+    if find_frozen_base(module):
+        return module.to(device)
     found = find_complex_tensors(module)
     if not found:
         return module.to(device=device, dtype=dtype)

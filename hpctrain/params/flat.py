@@ -43,6 +43,7 @@ from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
 from hpctrain.params.autograd_gradients import AutogradGradients
+from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.memory_format import is_channels_last, view_flat_as_weight
 from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks, may_skip_broadcast
 from hpctrain.state import CHANNELS_LAST, ORDER, Counter, State, strip_wrapper_prefixes
@@ -530,14 +531,22 @@ class FlatModel:
     def broadcast(self, comm: Communicator, root: int = 0) -> None:
         """Broadcast all parameters, buffers and the memory layout from rank `root`. Collective.
 
+        A LoRA model's frozen base gets its digest, and is sent only if the ranks' digests differ.
+
         Raises:
             BackendError: Several ranks use the same GPU.
             ConfigError: On all ranks, if their models differ.
         """
         gpu_assignment.check_gpu_sharing(comm, self.device)
         self.agree_on_layout(comm, root)
-        in_vector = set() if self.has_bfloat16 else set(self.parameters)
-        others = [(n, p) for n, p in self.module.named_parameters() if p not in in_vector]
+        skipped: set[Tensor] = set() if self.has_bfloat16 else set(self.parameters)
+        if base := find_frozen_base(self.module):
+            state = self.module.state_dict(keep_vars=True)
+            digests = comm.allgather_bytes(base.hash_tensors(state).encode())
+            base.digest = digests[root].decode()
+            if len(set(digests)) == 1:
+                skipped |= {state[key] for key in base.omitted}
+        others = [(n, p) for n, p in self.module.named_parameters() if p not in skipped]
         others_and_buffers = [*others, *self.module.named_buffers()]
         check_shapes_match_on_ranks(comm, others_and_buffers, "other parameters or buffers")
         vectors = [] if self.has_bfloat16 else [("", self.params_P)]

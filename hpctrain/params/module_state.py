@@ -23,6 +23,7 @@ from hpctrain.migrations.components import (
 )
 from hpctrain.params.complex_tensors import view_complex128_as_real
 from hpctrain.params.dtensor import is_dtensor, local_shard, shard_for_checkpoint, uses_fsdp1
+from hpctrain.params.frozen_base import BASE_KEY, find_frozen_base
 from hpctrain.params.state_serialization import deserialize, serialize
 from hpctrain.state import EXTRA, ORDER, Placed, State, strip_wrapper_prefixes
 
@@ -44,7 +45,7 @@ class _StateDictContents:
         entries: The module's `state_dict()`. Empty with FSDP1, whose `state_dict()` would gather
             the whole model on every rank.
         tensors: The module's own tensors by "param.NAME" and "buffer.NAME". These are all
-            parameters, and the buffers that are persistent.
+            parameters but those of a LoRA model's frozen base, and the persistent buffers.
         aliases: For each key of `entries` that is such a tensor, its name in `tensors`.
     """
 
@@ -71,6 +72,9 @@ class _StateDictContents:
                     self.aliases[key] = name
         saved = _persistent_buffer_names(module) if self.is_fsdp1 else set(self.aliases.values())
         self.tensors = {n: t for n, t in live.items() if n.startswith("param.") or n in saved}
+        if base := find_frozen_base(module):
+            for key in base.omitted:
+                self.tensors.pop(f"param.{key}", None)  # a tied tensor has only its first name
 
 
 def unwrapped_state_dict(module: nn.Module) -> dict[str, Any]:
@@ -100,6 +104,7 @@ def get_module_state(module: nn.Module) -> State:
     - The counter "extra" and the tensors "extra.N" hold all other entries, such as extra state and
       entries that hooks add.
     - The counter "order" lists the names of the parameters and buffers.
+    - The counter "base" is the digest of a LoRA model's frozen base, whose parameters are left out.
 
     complex128 is stored as pairs of float64, because safetensors has no such type.
     """
@@ -121,11 +126,13 @@ def get_module_state(module: nn.Module) -> State:
     for key, name in contents.aliases.items():
         _, _, first_name = name.partition(".")
         alias = strip_wrapper_prefixes(key)
-        if alias != first_name:
+        if alias != first_name and name in contents.tensors:
             state.counters[f"tied.{alias}"] = first_name
     state.counters[ORDER] = json.dumps([name.partition(".")[2] for name in contents.tensors])
     if contents.is_fsdp1:
         state.counters[FSDP1_KEY] = True
+    if base := find_frozen_base(module):
+        state.counters[BASE_KEY] = base.digest
     _pack_extra_state(state, _extra_state_entries(module, contents))
     return state
 
@@ -152,8 +159,9 @@ def load_module_state(module: nn.Module, state: State) -> None:
     """Restore a module in place, through its `load_state_dict()` and hooks.
 
     Raises:
-        ConfigError: The names or shapes in the state are not this model's.
+        ConfigError: The names, shapes or frozen base in the state are not this model's.
     """
+    _check_frozen_base(module, state)
     stored = read_params_and_buffers(module, state)
     _create_missing_buffers(module, stored)
     contents = _StateDictContents(module)
@@ -270,6 +278,22 @@ def _create_missing_buffers(module: nn.Module, stored: Mapping[str, Placed]) -> 
             if buffer is None or (not buffer.numel() and buffer.shape != saved.shape):
                 like = next(module.parameters(), None) if buffer is None else buffer
                 setattr(part, name, saved.tensor.to("cpu" if like is None else like.device))
+
+
+def _check_frozen_base(module: nn.Module, state: State) -> None:
+    """Raise `ConfigError` if a checkpoint's adapters were trained on other pretrained weights."""
+    base = find_frozen_base(module)
+    stored = state.counters.get(BASE_KEY)
+    if base is None or stored is None or stored == base.digest:
+        return
+    cause = "The pretrained model has changed, or [model] names another one"
+    if base.is_from_copy:
+        cause = "Either its dtype, [model.args] or lora.bias has changed, or the run's copy in "
+        cause += "lora_base is damaged: delete that folder, and the model's source is read again"
+    raise ConfigError(
+        f"the adapters were trained on another base model: its weights had the SHA-256 "
+        f"{stored!s:.12}, and these have {base.digest:.12}. {cause}"
+    )
 
 
 def _check_tensor_names_match(module: nn.Module, live: _Tensors, stored: _SavedTensors) -> None:

@@ -11,15 +11,19 @@ from typing import Any
 from safetensors import safe_open
 
 from hpctrain.errors import UsageError
-from hpctrain.models.hugging_face import package_of, unwrap_peft
+from hpctrain.models.hugging_face import list_new_parameters, package_of, unwrap_peft
+from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
+from hpctrain.runs.base_copy import BASE_DIR, BASE_WEIGHTS_FILE, export_base_copy
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.state import strip_wrapper_prefixes
 
 ADAPTER_MODEL_FILE = "adapter_model.safetensors"
 ADAPTER_CONFIG_FILE = "adapter_config.json"
 ADAPTER_NAMES_FILE = "adapter_names.json"
 """Maps peft's name for each tensor of the adapter to its name in model.safetensors."""
+_MODEL_CONFIG_FILE = "config.json"
 
 
 def has_adapter(module: Any) -> bool:
@@ -41,6 +45,8 @@ def save_adapter_config(module: Any, folder: Path) -> None:
             "the model has several adapters, or one whose tensors peft computes when it saves; "
             "after the run, call hpctrain.load(RUN).save_pretrained(FOLDER)"
         )
+    if not find_frozen_base(module):  # [lora] trains its new layers, and keeps them in its base
+        names |= {prefix + name: name for name in _list_new_frozen_parameters(module)}
     # Only the model's `save_pretrained` writes a complete adapter config. It also writes the
     # untrained weights, which are deleted again.
     untrained = folder / "untrained"
@@ -61,6 +67,32 @@ def save_adapter_config(module: Any, folder: Path) -> None:
             f"{missing[0]}. List their layers in peft's modules_to_save, or load the whole model "
             "with hpctrain.load(RUN)"
         )
+    if find_frozen_base(module):
+        # With this config, transformers finds the base inside the folder, wherever that is moved.
+        config = json.loads((folder.parent / BASE_DIR / _MODEL_CONFIG_FILE).read_bytes())
+        config["transformers_weights"] = f"{BASE_DIR}/{BASE_WEIGHTS_FILE}"
+        write_atomic(folder / _MODEL_CONFIG_FILE, json.dumps(config, indent=2).encode())
+        if generation_config := getattr(module, "generation_config", None):
+            generation_config.to_json_file(folder / "generation_config.json")
+
+
+def _list_new_frozen_parameters(module: Any) -> list[str]:
+    """Return the frozen parameters that would get other random values at each load of the base.
+
+    An example is the pooler of a BERT that was pretrained on masked words. peft does not save
+    them, but it loads them from an adapter's file.
+    """
+    if not getattr(module, "name_or_path", ""):  # no `from_pretrained` can load this base
+        return []
+    parameters = dict(module.named_parameters())
+    adapter = next(iter(module.peft_config))
+    return [
+        strip_wrapper_prefixes(name)
+        for name in list_new_parameters(module)
+        # The original of a layer in `modules_to_save` is not used.
+        if not parameters[name].requires_grad
+        and not {adapter, "original_module"} & set(name.split("."))
+    ]
 
 
 def export_adapter(saved: Path, out: Path) -> None:
@@ -79,3 +111,14 @@ def export_adapter(saved: Path, out: Path) -> None:
         with safe_open(out / MODEL_FILE, "pt") as model:
             tensors = {key: model.get_tensor(name) for key, name in names.items()}
         write_model_safetensors(tensors, out / ADAPTER_MODEL_FILE)
+
+
+def place_base_beside_adapter(saved: Path, out: Path) -> bytes:
+    """Give an export folder the base of a [lora] run, and return an adapter config that names it.
+
+    The arguments and errors are those of `export_adapter`.
+    """
+    export_base_copy(saved.parent, out)
+    config = json.loads((saved / ADAPTER_CONFIG_FILE).read_bytes())
+    config["base_model_name_or_path"] = str((out / BASE_DIR).resolve())  # peft takes no other path
+    return json.dumps(config, indent=2).encode()

@@ -22,8 +22,10 @@ from torch import Tensor, nn
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError, warn_user
 from hpctrain.models.output_probe import OutputProbe, record_probe
+from hpctrain.params.frozen_base import BASE_KEY, find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.params.state_serialization import deserialize, serialize
+from hpctrain.runs.base_copy import read_base_tensors
 from hpctrain.runs.checkpoint.atomic_io import raise_transient_read_errors
 
 METADATA_KEY = "hpctrain"
@@ -42,17 +44,26 @@ class SavedModel(dict[str, Tensor]):
     probe: OutputProbe | None = None
     best: dict[str, Any] | None = None
     """For a run's best model, the "metric" that has selected it, its "value" and its "step"."""
+    base_digest: str = ""
+    """The digest of a LoRA model's frozen base, if its tensors are left out."""
 
     @classmethod
-    def of(cls, module: nn.Module, spec: Spec) -> SavedModel:
-        """Copy the state of a module in eval mode, and record its probe."""
+    def of(cls, module: nn.Module, spec: Spec, *, with_base: bool = True) -> SavedModel:
+        """Copy the state of a module in eval mode, and record its probe.
+
+        `with_base=False` leaves out a LoRA model's frozen base, which `read` adds again.
+        """
         state = unwrapped_state_dict(module)
+        base = None if with_base else find_frozen_base(module)
+        for key in base.omitted if base else ():
+            del state[key]
         saved = cls({n: _copy_to_host(t) for n, t in state.items() if isinstance(t, Tensor)})
         if extra := {name: value for name, value in state.items() if name not in saved}:
             # The checkpoints have already warned of a value that cannot be saved.
             saved.extra_text, tensors = serialize(extra, "state_dict()", objects=True, skipped=[])
             saved.extra_tensors = tuple(map(_copy_to_host, tensors))
         saved.probe = record_probe(module, spec)
+        saved.base_digest = base.digest if base else ""
         return saved
 
     @classmethod
@@ -74,6 +85,8 @@ class SavedModel(dict[str, Tensor]):
                 saved.extra_tensors = tuple(tensors[str(n)] for n in range(len(tensors)))
         except (OSError, SafetensorError, ValueError, KeyError, TypeError, RecursionError) as error:
             raise DataError(f"{file}: cannot be read: {error}") from None
+        if BASE_KEY in content:
+            saved.update(read_base_tensors(file.parent, content[BASE_KEY]))
         return saved
 
     def encode_metadata(self) -> dict[str, str]:
@@ -81,6 +94,8 @@ class SavedModel(dict[str, Tensor]):
         content: dict[str, Any] = {"probe": asdict(self.probe)} if self.probe else {}
         if self.best:
             content["best"] = self.best
+        if self.base_digest:
+            content[BASE_KEY] = self.base_digest
         if self.extra_text:
             tensors = {str(n): t.contiguous().clone() for n, t in enumerate(self.extra_tensors)}
             packed = base64.b64encode(safetensors.torch.save(tensors)).decode()

@@ -76,7 +76,7 @@ class Evaluator:
             results, details, custom = self.measure()
             is_best = stopping.update_best_metric(results | custom, ctx.clock.step)
             if is_best and ctx.comm.rank == 0:
-                model = cpu_state_dict(ctx)
+                model = SavedModel.of(ctx.flat.module, ctx.spec, with_base=False)
                 model.best = stopping.saved
                 ctx.logger.save_best_model(model)
         is_last = ctx.clock.done or stopping.should_stop

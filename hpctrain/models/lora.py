@@ -1,0 +1,143 @@
+"""Wraps a loaded Hugging Face model with peft's LoRA adapters, as the [lora] section describes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from functools import partial
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from hpctrain import torch_compat
+from hpctrain.errors import ConfigError
+from hpctrain.models.lora_config import Lora
+
+_TASK_TYPES = {
+    "SequenceClassification": ("SEQ_CLS", "SEQUENCE_CLASSIFICATION"),
+    "TokenClassification": ("TOKEN_CLS", "TOKEN_CLASSIFICATION"),
+    "QuestionAnswering": ("QUESTION_ANS", "QUESTION_ANSWERING"),
+    "Seq2SeqLM": ("SEQ_2_SEQ_LM", "SEQ_TO_SEQ_CAUSAL_LM"),
+    "CausalLM": ("CAUSAL_LM", "CAUSAL_LM"),
+}
+"""For each AutoModelFor class, peft's task type and the name of transformers' list of models."""
+_BASE_ALTERING_INITS = ("pissa", "olora", "corda", "loftq", "lora_ga", "astra")
+"""These values of `init_lora_weights` subtract the initial adapter from the base's weights."""
+
+
+def add_lora(
+    model: Any, config: Lora, kind: str, new_parameters: Collection[str], *, is_altered: bool
+) -> Any:
+    """Freeze a model, and return it inside a `PeftModel` with new adapters.
+
+    Args:
+        model: A model of transformers, which is changed in place.
+        config: The [lora] section.
+        kind: The value of `model.kind`.
+        new_parameters: The parameters that have no pretrained values, whose layers are trained.
+        is_altered: True if an initialization such as PiSSA has been applied to the weights before.
+
+    Raises:
+        ConfigError: peft refuses the settings.
+    """
+    peft = import_module("peft")
+    arguments = {"task_type": _find_task_type(model, kind)} | config.peft_arguments()
+    arguments["modules_to_save"] = _list_trained_layers(model, config, new_parameters)
+    is_known = model.config.model_type in peft.LoraModel.target_module_mapping
+    if not is_known and not config.target_parameters:
+        arguments.setdefault("target_modules", "all-linear")
+    alters_base = str(config.init_lora_weights).lower().startswith(_BASE_ALTERING_INITS)
+    if alters_base and is_altered:
+        arguments["init_lora_weights"] = True
+    try:
+        wrapped = peft.get_peft_model(model, peft.LoraConfig(**arguments))
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"peft refuses [lora] for {type(model).__name__}: {error}") from error
+    if alters_base:  # the adapter will name the altered base, which a load must not alter again
+        wrapped.active_peft_config.init_lora_weights = True
+    return wrapped
+
+
+def train_in_float32(wrapped: Any) -> None:
+    """Convert the trained layers of a bfloat16 model to float32, and cast the values between.
+
+    peft does that for its adapters, but not for heads and other layers that are trained in full.
+    The logits become float32, so that the loss is not rounded to bfloat16.
+    """
+    model = wrapped.get_base_model()
+    to_base = partial(_cast_floats, torch.bfloat16)
+    to_float32 = partial(_cast_floats, torch.float32)
+    body = set(model.base_model.modules())
+    token_head = model.get_output_embeddings()
+    for layer in model.modules():
+        halves = [p for p in layer.parameters(recurse=False) if p.dtype == torch.bfloat16]
+        if any(parameter.requires_grad for parameter in halves):
+            layer.register_forward_pre_hook(to_float32)
+            if layer in body:
+                layer.register_forward_hook(to_base)
+        elif halves and layer not in body:  # it may follow a trained layer of the head
+            layer.register_forward_pre_hook(to_base)
+    # This is a second loop, because tied layers share a parameter.
+    for layer in model.modules():
+        own = list(layer.parameters(recurse=False))
+        if any(parameter.requires_grad for parameter in own):
+            for tensor in (*own, *layer.buffers(recurse=False)):
+                tensor.data = to_float32(layer, tensor.data)
+    if token_head is not None:
+        token_head.register_forward_hook(to_float32)
+    wrapped.register_forward_pre_hook(_cast_model_inputs, with_kwargs=True)
+
+
+def _cast_floats(dtype: torch.dtype, _layer: nn.Module, *values: Any) -> Any:
+    """Cast a hook's last argument: the inputs before a layer runs, or its outputs afterward."""
+    return torch_compat.tree_map_only(
+        Tensor,
+        lambda tensor: tensor.to(dtype) if tensor.is_floating_point() else tensor,
+        values[-1],
+    )
+
+
+def _cast_model_inputs(model: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Cast inputs such as images to bfloat16; the labels of a regression keep their precision."""
+    cast = partial(_cast_floats, torch.bfloat16, model)
+    return cast(args), {
+        k: v if "label" in k or not torch.is_tensor(v) else cast(v) for k, v in kwargs.items()
+    }
+
+
+def _find_task_type(model: Any, kind: str) -> str | None:
+    """Return peft's name for a model's task, or None if it has none, as for images."""
+    auto = import_module("transformers.models.auto.modeling_auto")
+    for task, (task_type, mapping) in _TASK_TYPES.items():
+        classes = getattr(auto, f"MODEL_FOR_{mapping}_MAPPING_NAMES").values()
+        # A model with code of its own is in no list.
+        if f"AutoModelFor{task}." in kind or type(model).__name__ in classes:
+            return task_type
+    return None
+
+
+def _list_trained_layers(model: Any, config: Lora, new_parameters: Collection[str]) -> list[str]:
+    """Return `modules_to_save`: the configured layers, a classifier's head, and new layers.
+
+    Raises:
+        ConfigError: The model lacks a configured layer, which peft would ignore.
+    """
+    layers = dict(model.named_modules(remove_duplicate=False))
+    trained = list(config.modules_to_save or ())
+    for name in trained:
+        if not any(f".{layer}".endswith(f".{name}") for layer in layers):
+            known = ", ".join(dict.fromkeys(layer.rpartition(".")[2] for layer in layers if layer))
+            raise ConfigError(
+                f'lora.modules_to_save has "{name}", but {type(model).__name__} has no such '
+                f"layer; choose from {known}"
+            )
+    trained += [name for name in ("classifier", "score") if name in layers and name not in trained]
+    for parameter in new_parameters:
+        name = parameter.rpartition(".")[0]
+        is_covered = any(f".{outer}." in f".{name}." for outer in trained)
+        # A parameter beside pretrained layers, such as a mask token, cannot be trained alone.
+        is_leaf = not list(layers[name].children())
+        if is_leaf and not is_covered and model.get_parameter(parameter).requires_grad:
+            trained.append(name)
+    return trained
