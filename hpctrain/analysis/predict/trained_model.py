@@ -10,6 +10,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
+from hpctrain.builders.lora import build_lora_model
 from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config
 from hpctrain.config.resume_check import with_saved_class_labels
@@ -94,7 +95,10 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
         data = read_data_description(folder) or _describe_training_data(folder, run)
         # Random values that the model creates but does not save must match those of training.
         GLOBAL_RNGS.seed(run.seed)
-        module = build_module(run.model, data.spec, is_new_run=False)
+        if run.lora:
+            module, _ = build_lora_model(run, data.spec, folder)
+        else:
+            module = build_module(run.model, data.spec, is_new_run=False)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
         missing = load_saved_state(folder, module, saved)
