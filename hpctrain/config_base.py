@@ -172,7 +172,8 @@ class Evaluate(Table):
     """Also evaluate every this many steps."""
     batch: int = Field(default=250, ge=1)
     """Number of validation samples per forward pass on each rank. The default shrinks for large
-    samples, so that a batch takes at most 256 MiB.
+    samples, so that a batch takes at most 256 MiB. For a Hugging Face model that computes its own
+    loss, it shrinks to the size of a training pass.
     """
     replicas: Literal["never", "end", "always"] = "end"
     """With a [[sync]] section, when to evaluate each replica separately, in addition to the
@@ -208,10 +209,14 @@ class Evaluate(Table):
             raise ValueError(f"target = {self.target:g} is no accuracy; give a fraction up to 1")
         return self
 
+    @property
+    def has_default_batch(self) -> bool:
+        """True if `batch` may shrink. Only the default value does, even if it is set explicitly."""
+        return bool(self.batch == type(self).model_fields["batch"].default)
+
     def batch_for(self, sample_values: int) -> int:
         """Return the batch size for samples of this many input and target values."""
-        # Only the default value shrinks, even if it is set explicitly. Any other size stays.
-        if self.batch != type(self).model_fields["batch"].default:
+        if not self.has_default_batch:
             return self.batch
         max_values = 2**26  # 256 MiB in float32
         return max(1, min(self.batch, max_values // sample_values))

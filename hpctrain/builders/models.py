@@ -64,5 +64,8 @@ def build_module(config: ModelConfig, spec: Spec, *, is_new_run: bool = True) ->
             return make_gpt(config, spec)
         case CustomModel():
             from hpctrain.models.custom_model import make_custom_model
+            from hpctrain.models.named_data import fit_config_to_data
 
-            return make_custom_model(config, spec, is_new_run=is_new_run)
+            module = make_custom_model(config, spec, is_new_run=is_new_run)
+            fit_config_to_data(module, spec)
+            return module

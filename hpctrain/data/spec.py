@@ -55,6 +55,8 @@ class Spec:
     """
     pad_token_id: int | None = None
     """The token with which such batches are padded, for a model that names none itself."""
+    problem_type: str = ""
+    """The `problem_type` of a Hugging Face classifier, if `task` does not tell it."""
 
     @property
     def sample_values(self) -> int:
@@ -152,6 +154,8 @@ class DataSets:
     """The axes, coordinates and units of array files, as JSON data."""
     is_unseeded: bool = False
     """True if the user's function made a generator without a seed, so its values may be random."""
+    first_batch: tuple[BatchData, BatchData] | None = None
+    """The first item of a user's dataset, as it was read to infer `spec`."""
 
     @property
     def nbytes(self) -> int:

@@ -17,6 +17,15 @@ _ALLOWED = (
     'dictionary such as {"loss": energy + force, "force": force}'
 )
 
+COUNTS_ADVICE = (
+    "return each sample's sum over its tokens, and give the model a method counts, which takes the "
+    "arguments of per_sample_loss and returns each sample's number of tokens"
+)
+_MEAN_ADVICE = (
+    " Return a mean over the samples as loss.expand(n_samples). That would give a mean over tokens "
+    f"the wrong weight; instead, {COUNTS_ADVICE}."
+)
+
 
 def split_custom_loss(
     returned: Any, n_samples: int, dtype: torch.dtype, counts: Tensor | None
@@ -95,7 +104,7 @@ def _check_per_sample(what: str, value: Any, n_samples: int) -> None:
             "(outputs - targets).abs().square()"
         )
     if value.shape != (n_samples,):
-        advice = "" if value.ndim else " Return a mean as loss.expand(len(inputs))."
+        advice = "" if value.ndim else _MEAN_ADVICE
         raise ConfigError(
             f"the model's per_sample_loss returned {what} of shape {tuple(value.shape)} for "
             f"{n_samples} samples; it must return one value per sample, shape ({n_samples},)."

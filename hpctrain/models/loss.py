@@ -6,7 +6,8 @@
 
 No mean over samples is taken here: the caller sums, and divides by the global count. With per-pixel
 or per-token labels, or with ignored targets, a sample's loss is the sum over its valid targets, and
-`count_loss_targets` returns their number.
+`count_loss_targets` returns their number. A batch of named arguments gets the model's own loss
+instead (`model_loss.py`).
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ def per_sample_loss(
             on_result(returned)
         return loss_B, correct_B
     if spec.by_name:
-        return compute_model_loss(module, custom_loss_args(inputs, targets)[0], dtype)
+        assert isinstance(inputs, NestedBatch)
+        return compute_model_loss(module, inputs, dtype)
     if spec.task == "own" or isinstance(targets, NestedBatch):
         raise ConfigError(
             "no built-in loss fits these data. Give the model a method per_sample_loss(inputs, "
@@ -199,7 +201,8 @@ def count_loss_targets(
     if not is_loss_per_token_or_pixel(module, spec):
         return len(inputs)
     if uses_model_loss(module, spec):
-        return float(count_targets(module, custom_loss_args(inputs, targets)[0]))
+        assert isinstance(inputs, NestedBatch)
+        return float(count_targets(module, inputs))
     custom: Callable[..., Any] | None = getattr(module, "counts", None)
     if custom is not None:
         return float(torch.as_tensor(custom(*custom_loss_args(inputs, targets))).sum())
@@ -243,7 +246,8 @@ def regression_rmse(
         {"rmse": ...} over samples and outputs, in the targets' unit; for several standardized
         targets, in standard deviations. Empty for other tasks and for a custom loss.
     """
-    if spec.task != "regression" or hasattr(module, "per_sample_loss"):
+    is_regression = "regression" in (spec.task, spec.problem_type)
+    if not is_regression or hasattr(module, "per_sample_loss"):
         return {}
     unit = spec.target_std[0] if len(spec.target_std) == 1 else 1.0
     if spec.by_name:  # the loss of Transformers is the mean squared error

@@ -22,6 +22,7 @@ from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.data.spec import Samples
 from hpctrain.models.compile_and_recompute import force_eager_mode
+from hpctrain.models.custom_loss import COUNTS_ADVICE
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs, custom_loss_args
 from hpctrain.models.module_snapshot import preserve_module
 
@@ -33,6 +34,11 @@ _COMPARES_SAMPLES = (
     "per_sample_loss gives a sample a loss that depends on the other samples of its pass, and a "
     "pass has only part of the batch, so the result depends on batch.micro_batch and on the number "
     "of ranks. To compare all samples of a batch, train with a script that calls sync.gather()"
+)
+_WEIGHTS_SAMPLES = (
+    "per_sample_loss returns a mean in which the samples of a pass have unequal weights, as in a "
+    "mean over tokens, so the result depends on batch.micro_batch and on the number of ranks. To "
+    f"average over the tokens of all ranks, {COUNTS_ADVICE}"
 )
 _SKIPPED = "the test whether per_sample_loss compares samples was skipped, because {}"
 
@@ -60,7 +66,10 @@ def describe_compared_samples(module: nn.Module, samples: Samples, pass_size: in
             batch = samples.batch(rows, epoch=0)
             if isinstance(batch[0], OpaqueBatch):
                 return _SKIPPED.format("the batches of data.collate have no row for each sample")
-            return _COMPARES_SAMPLES if _Trials(module, batch).compares_samples() else ""
+            trials = _Trials(module, batch)
+            if not trials.compares_samples():
+                return ""
+            return _WEIGHTS_SAMPLES if trials.is_weighted_mean() else _COMPARES_SAMPLES
     except _OutOfTime:
         return _SKIPPED.format(f"it took more than {TIME_LIMIT_S:g} s")
     except Exception as error:  # the user's loss need not accept these passes
@@ -119,7 +128,23 @@ class _Trials:
             return False  # a smaller pass would have other noise
         return abs(ab - self._sum(a) - self._sum(b)) > _OTHER_SHAPE_TOLERANCE * size
 
+    def is_weighted_mean(self) -> bool:
+        """Return True if all samples of a pass get one loss, which lies between its halves' losses.
+
+        A contrastive loss grows with the number of samples instead.
+        """
+        for rows in torch.arange(len(self._batch[0])).view(2, 2, -1):
+            loss_B = self._compute_losses(rows.flatten().tolist())
+            low, high = sorted(self._sum(half) / len(half) for half in rows.tolist())
+            margin = _OTHER_SHAPE_TOLERANCE * max(abs(low), abs(high))
+            if (loss_B != loss_B[0]).any() or not low - margin <= loss_B[0] <= high + margin:
+                return False
+        return True
+
     def _sum(self, rows: list[int]) -> float:
+        return float(self._compute_losses(rows).sum())
+
+    def _compute_losses(self, rows: list[int]) -> Tensor:
         module = self._module
         inputs, targets = (_take_rows(part, rows) for part in self._batch)
         args = custom_loss_args(cast_inputs(inputs, module), targets)
@@ -130,8 +155,8 @@ class _Trials:
         self._noises.add(None if after == before else after)
         if isinstance(returned, Mapping):
             returned = returned["loss"]
-        loss_B = returned[0] if isinstance(returned, tuple) else returned
-        return float(loss_B.detach().double().sum())
+        loss_B: Tensor = returned[0] if isinstance(returned, tuple) else returned
+        return loss_B.detach().double()
 
 
 class _WithoutBatchNorm(TorchFunctionMode):

@@ -13,13 +13,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from hpctrain.data.loading.named_items import IGNORED_LABEL
+from hpctrain.data.loading.nested_batch import NestedBatch
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.hugging_face import find_hf_models, unwrap_peft
 
-IGNORED_LABEL = -100
-"""The label that the losses of Transformers skip."""
-NamedBatch = Mapping[str, Tensor]
+_UNSHIFTED = ("cpmant", "prophetnet", "xlm", "xlnet")
+"""The further types of decoders that do not shift their labels."""
+Arguments = Mapping[str, Tensor]
 """A batch's tensors, each (B, ...), by the names of the model's arguments."""
 
 
@@ -29,7 +31,7 @@ def uses_model_loss(module: nn.Module, spec: Spec) -> bool:
 
 
 def compute_model_loss(
-    module: nn.Module, batch: NamedBatch, dtype: torch.dtype
+    module: nn.Module, batch: NestedBatch, dtype: torch.dtype
 ) -> tuple[Tensor, Tensor]:
     """Run the model, and return its summed loss and correct targets, each spread evenly as (B,).
 
@@ -38,24 +40,29 @@ def compute_model_loss(
     Raises:
         ConfigError: The model returns no loss.
     """
-    outputs = module(**batch)
+    outputs = module(**batch.tree)
     loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
     if loss is None:
         raise ConfigError(
             f"{type(unwrap_peft(module)).__name__} returned no loss for a batch of "
-            f"{', '.join(batch)}. Load a model with a head for the task, such as "
+            f"{', '.join(batch.tree)}. Load a model with a head for the task, such as "
             "AutoModelForSequenceClassification, or give it a method per_sample_loss(batch)"
         )
+    model = _find_model(module)
+    total = loss.to(dtype).mean()
     count = count_targets(module, batch)
-    # The mean over no targets is NaN, although its gradient is zero.
-    total = loss.to(dtype).mean().where(count > 0, 0) * count
-    correct = _count_correct(module, batch, outputs.get("logits"))
+    if isinstance(count, Tensor):
+        # The mean over no targets is NaN, although its gradient is zero.
+        total = total.where(count > 0, 0)
+    if _find_ctc_reduction(model) != "sum":
+        total = total * count
+    correct = _count_correct(model, batch.tree, outputs.get("logits"))
     correct = torch.full_like(total, torch.nan) if correct is None else correct.to(dtype)
-    n_samples = len(next(iter(batch.values())))
+    n_samples = len(batch)
     return (total / n_samples).expand(n_samples), (correct / n_samples).expand(n_samples)
 
 
-def compute_logits_and_labels(module: nn.Module, batch: NamedBatch) -> list[Any]:
+def compute_logits_and_labels(module: nn.Module, batch: Arguments) -> list[Any]:
     """Return a batch's logits and its unshifted labels, as the Trainer gives them to metrics.
 
     For question answering, each is a pair for the start and the end of the answer.
@@ -67,37 +74,70 @@ def compute_logits_and_labels(module: nn.Module, batch: NamedBatch) -> list[Any]
     return [outputs["logits"], batch["labels"]]
 
 
-def count_targets(module: nn.Module, batch: NamedBatch) -> Tensor:
-    """Return the number of targets over which the model averages its loss, as a scalar."""
-    labels = _find_class_labels(module, batch)
-    if labels is not None:
-        return (labels != IGNORED_LABEL).sum()
-    first = next(iter(batch.values()))
-    return first.new_full((), len(first), dtype=torch.int64)
+def count_targets(module: nn.Module, batch: NestedBatch) -> Tensor | int:
+    """Return the number of targets over which the model averages its loss."""
+    arguments = batch.tree
+    if "start_positions" in arguments and "input_ids" in arguments:
+        # Question answering skips an answer that lies beyond the text.
+        positions = torch.stack([arguments["start_positions"], arguments["end_positions"]])
+        is_inside: Tensor = positions < arguments["input_ids"].shape[1]
+        return is_inside.sum() / 2
+    model = _find_model(module)
+    labels = _find_class_labels(model, arguments)
+    return len(batch) if labels is None else (labels != _find_ignored_label(model)).sum()
 
 
-def _find_class_labels(module: nn.Module, batch: NamedBatch) -> Tensor | None:
+def is_decoder(model: Any) -> bool:
+    """Return True for a Hugging Face model that predicts the next token of its own input."""
+    return bool(model.can_generate() and not model.config.is_encoder_decoder)
+
+
+def shifts_labels(model: Any) -> bool:
+    """Return True if a model compares its logits at one position with the label at the next.
+
+    The Trainer reads this from `loss_type`, which GPT-2 and other models do not set.
+    """
+    # The decoder of BART and its relatives expects shifted labels even when it is used alone.
+    is_exception = hasattr(model.config, "decoder_layers") or model.config.model_type in _UNSHIFTED
+    return is_decoder(model) and not is_exception
+
+
+def _find_model(module: nn.Module) -> Any:
+    """Return the first Hugging Face model in a module, without peft's wrapper, or None."""
+    return next(map(unwrap_peft, find_hf_models(module)), None)
+
+
+def _read_setting(model: Any, name: str) -> Any:
+    return None if model is None else getattr(model.config, name, None)
+
+
+def _find_ignored_label(model: Any) -> int:
+    ignored = _read_setting(model, "semantic_loss_ignore_index")
+    return IGNORED_LABEL if ignored is None else int(ignored)
+
+
+def _find_ctc_reduction(model: Any) -> Any:
+    """Return how a speech recognizer reduces the losses of its samples; None for other models."""
+    is_ctc = type(model).__name__.endswith("ForCTC")
+    return _read_setting(model, "ctc_loss_reduction") if is_ctc else None
+
+
+def _find_class_labels(model: Any, arguments: Arguments) -> Tensor | None:
     """Return the classes or tokens that the model's first logits predict, if it has such labels."""
-    labels = batch.get("labels")
-    if labels is None or labels.is_floating_point():
+    labels = arguments.get("labels")
+    if not isinstance(labels, Tensor) or labels.is_floating_point() or _find_ctc_reduction(model):
         return None
-    return labels[:, 1:] if _shifts_labels(module) else labels
+    return labels[:, 1:] if model is not None and shifts_labels(model) else labels
 
 
-def _shifts_labels(module: nn.Module) -> bool:
-    """Return True for a decoder, whose logits at one position predict the label at the next."""
-    models: list[Any] = [unwrap_peft(model) for model in find_hf_models(module)]
-    return any(model.can_generate() and not model.config.is_encoder_decoder for model in models)
-
-
-def _count_correct(module: nn.Module, batch: NamedBatch, logits: Any) -> Tensor | None:
+def _count_correct(model: Any, arguments: Arguments, logits: Any) -> Tensor | None:
     """Return the number of labels that have the largest logit, or None if they are no classes."""
-    labels = _find_class_labels(module, batch)
+    labels = _find_class_labels(model, arguments)
     if labels is None or not isinstance(logits, Tensor):
         return None
-    if logits.shape[:-1] != batch["labels"].shape:
-        return None
     predicted = logits.detach().argmax(-1)
-    if _shifts_labels(module):
-        predicted = predicted[:, :-1]
-    return (predicted == labels).sum()
+    if predicted.ndim == 1 and predicted.numel() == labels.numel():  # labels may be (B, 1)
+        return (predicted == labels.flatten()).sum()
+    if predicted.shape != arguments["labels"].shape:
+        return None
+    return (predicted[:, : labels.shape[1]] == labels).sum()

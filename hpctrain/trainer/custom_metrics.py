@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config_base import import_user_function
+from hpctrain.data.loading.named_items import IGNORED_LABEL
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.shared_memory import available_memory_bytes
@@ -24,7 +25,7 @@ from hpctrain.models.loss import (
     custom_loss_args,
     to_original_units,
 )
-from hpctrain.models.model_loss import IGNORED_LABEL, compute_logits_and_labels, uses_model_loss
+from hpctrain.models.model_loss import compute_logits_and_labels, uses_model_loss
 from hpctrain.models.module_snapshot import SnapshotError, preserve_module
 from hpctrain.runs.metrics.metric_name_checks import REFUSING_STEPS
 from hpctrain.trainer.training_context import TrainingContext

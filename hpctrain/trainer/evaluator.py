@@ -221,6 +221,11 @@ def validation_batches(
     samples = ctx.data.test
     never_single = ctx.eval_needs_two_samples
     batch_size = min(batch_size, ctx.config.evaluate.batch_for(ctx.spec.sample_values))
+    if ctx.spec.by_name and ctx.config.evaluate.has_default_batch:
+        # The logits of a language model are far larger than its inputs. A training pass fits.
+        training = ctx.config.batch
+        share = math.ceil(training.batch_global / ctx.comm.size)
+        batch_size = min(batch_size, training.micro_batch or share, share)
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )

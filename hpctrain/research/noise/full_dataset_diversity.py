@@ -171,7 +171,7 @@ def _iter_per_sample_grads(
     for start in range(0, len(indices), size):
         rows = indices[start : start + size]
         inputs, targets = read(rows)
-        if isinstance(inputs, OpaqueBatch):
+        if isinstance(inputs, OpaqueBatch) or getattr(samples, "is_opaque", False):
             batches_of_one = map(read, rows.reshape(-1, 1))
             yield per_sample.gradients_in_turn(batches_of_one)
         else:

@@ -1,0 +1,334 @@
+"""Decides how a dataset's items reach a Hugging Face model, and refuses ways that train wrongly.
+
+The data are loaded before the model is built, so this adapts them afterwards. Every rank reads the
+same items, and so comes to the same result.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from hpctrain.data.label_type_detection import unwrap_subset
+from hpctrain.data.loading.dict_dataset import DictToPairDataset
+from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
+from hpctrain.data.loading.named_items import (
+    IGNORED_LABEL,
+    MULTI_LABEL,
+    SINGLE_LABEL,
+    ModelArguments,
+    has_named_fields,
+)
+from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.spec import DataSets, Spec
+from hpctrain.errors import ConfigError
+from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
+from hpctrain.models.model_loss import is_decoder, shifts_labels
+
+_TRIAL_ITEMS = 64
+"""The number of evenly spaced items whose labels and lengths are examined."""
+_MASK_TRIAL_ITEMS = 1024
+"""The same for masks, of which only a few may have padding."""
+_BY_NAME = (
+    "Remove data.inputs, data.targets and data.task, and let the items be dictionaries with "
+    "input_ids, attention_mask and labels. The model then gets them by name, and computes its loss"
+)
+
+
+def pass_items_by_name(module: nn.Module, data: DataSets) -> None:
+    """Change `data` so that a Hugging Face model gets dictionary items as its arguments. Local.
+
+    Other items, and a model with `per_sample_loss`, are left alone.
+
+    Raises:
+        ConfigError: The items lack what the model needs, or their labels are ambiguous.
+        DataError: An item holds no numbers, or a label that the model's head does not have.
+    """
+    train, test = data.train, data.test
+    if not _lacks_custom_loss(module) or data.spec.task != "own" or data.spec.by_name:
+        return
+    if not (isinstance(train, TorchDatasetAdapter) and isinstance(test, TorchDatasetAdapter)):
+        return
+    model = unwrap_peft(module)
+    with temporary_seed(0):
+        first = train.dataset[0]
+        if collate := train.reader.collate:
+            first = collate.collate([first], "")
+        if not has_named_fields(first):
+            return
+        arguments = _describe_arguments(model, first, is_batch=bool(collate))
+        if "start_positions" in arguments.names and not collate:
+            arguments = replace(arguments, min_tokens=_find_common_length(arguments, train, test))
+        data.spec = replace(
+            data.spec,
+            by_name=True,
+            problem_type=arguments.problem_type,
+            pad_token_id=arguments.pad_token_id if arguments.repads else None,
+        )
+        fit_config_to_data(module, data.spec)
+        reader = replace(train.reader, arguments=arguments, is_opaque=True)
+        data.train = replace(train, spec=data.spec, reader=reader)
+        data.test = replace(test, spec=data.spec, reader=reader)
+        _check_named_labels(model, data.train)
+    names = _find_class_names(train.dataset)
+    if len(names) == model.config.num_labels:
+        data.classes = names
+
+
+def fit_config_to_data(module: nn.Module, spec: Spec) -> None:
+    """Give a Hugging Face classifier the problem type and the padding token of named batches.
+
+    It would otherwise guess the former from its first batch, which a rebuilt model never sees.
+
+    Raises:
+        ConfigError: The model's head does not fit the data's task.
+    """
+    if not (spec.by_name and _lacks_custom_loss(module)):
+        return
+    model = unwrap_peft(module)
+    config = model.config
+    of_task = {"classification": SINGLE_LABEL, "regression": "regression"}.get(spec.task)
+    if _classifies_samples(model):
+        has_head = config.num_labels == spec.n_outputs
+    else:  # a user's own class may have any name
+        has_head = package_of(model) != "transformers"
+    if of_task and not has_head:
+        raise ConfigError(
+            f"the data need {spec.n_outputs} output(s) for each sample, which this "
+            f"{type(model).__name__} does not have. Load it with "
+            f"AutoModelForSequenceClassification and num_labels = {spec.n_outputs}"
+        )
+    if spec.task == "language" and is_decoder(model) and not shifts_labels(model):
+        raise ConfigError(_describe_missing_shift(model))
+    if problem_type := spec.problem_type or of_task:
+        config.problem_type = problem_type
+    # A decoder classifies a text by its last token that is not this one.
+    if spec.pad_token_id is not None and _classifies_samples(model):
+        config.get_text_config().pad_token_id = spec.pad_token_id
+
+
+def describe_wrong_pairs(module: nn.Module, data: DataSets) -> str:
+    """Return why (input, target) pairs would train a Hugging Face text model wrongly, or "".
+
+    Only suspicious data are read, because reading may advance a dataset's own generator.
+    """
+    train = data.train
+    if not (_lacks_custom_loss(module) and isinstance(train, TorchDatasetAdapter)):
+        return ""
+    model = unwrap_peft(module)
+    # The `forward` of a user's subclass may shift the labels or make a mask itself.
+    if not type(model).forward.__module__.startswith("transformers"):
+        return ""
+    with temporary_seed(0):
+        if is_decoder(model) and _has_unshifted_targets(data):
+            return (
+                "the targets are copies of the input tokens at the same positions, and nothing "
+                f"shifts them, so the model would learn to repeat its input. {_BY_NAME}"
+            )
+        if _drops_needed_mask(model, train.dataset):
+            return (
+                "the items have an attention_mask that data.inputs leaves out, so the model would "
+                f"attend to the padding. {_BY_NAME}"
+            )
+    return ""
+
+
+def _lacks_custom_loss(module: nn.Module) -> bool:
+    return is_hf_model(module) and not hasattr(module, "per_sample_loss")
+
+
+def _has_head(model: Any, *tasks: str) -> bool:
+    """Return True if the model's class, or a base class, is named for one of these tasks."""
+    return any(f"For{task}" in base.__name__ for base in type(model).__mro__ for task in tasks)
+
+
+def _classifies_samples(model: Any) -> bool:
+    """Return True if the model has `num_labels` outputs per sample, and follows `problem_type`."""
+    return _has_head(model, "SequenceClassification", "ImageClassification", "VideoClassification")
+
+
+def _list_arguments(model: Any) -> frozenset[str]:
+    """Return the arguments of `forward`, and those that its `**kwargs` may pass to a base class."""
+    names: set[str] = set()
+    for base in type(model).__mro__:
+        parameters = inspect.signature(base.forward).parameters
+        names |= parameters.keys()
+        if not any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values()):
+            break
+    return frozenset(names - {"self", "input"})
+
+
+def _describe_arguments(model: Any, first: Any, *, is_batch: bool) -> ModelArguments:
+    """Describe what the model takes, given the first item or a batch that holds only that one."""
+    arguments = ModelArguments(_list_arguments(model))
+    fields = arguments.select(first)
+    given = ", ".join(map(str, first if isinstance(first, Mapping) else first[0]))
+    if not fields.keys() - {"labels"}:
+        raise ConfigError(
+            f"{type(model).__name__} takes {model.main_input_name}, and the items have {given}. "
+            "Apply the model's tokenizer or image processor in your data function"
+        )
+    if "start_positions" in arguments.names:
+        needed = {"start_positions", "end_positions"}
+    else:  # A masked autoencoder, for example, has no labels.
+        needed = {"labels"} & arguments.names
+    if not needed <= fields.keys():
+        raise ConfigError(
+            f"{type(model).__name__} computes its loss from {' and '.join(sorted(needed))}, and "
+            f"the items have {given}. Add or rename that field; the labels of a causal language "
+            f"model are a copy of input_ids, with {IGNORED_LABEL} for what does not count"
+        )
+    problem_type = ""
+    if _classifies_samples(model) and "labels" in fields:
+        label = fields["labels"][0] if is_batch else fields["labels"]
+        problem_type = _infer_problem_type(model.config, np.size(np.asarray(label)))
+    has_classes = problem_type == SINGLE_LABEL or _has_head(model, "TokenClassification")
+    pad_token_id = getattr(model.config.get_text_config(), "pad_token_id", None)
+    repads = bool(problem_type) and "input_ids" in fields and pad_token_id is None
+    return replace(
+        arguments,
+        pad_token_id=_choose_pad_token(model) if repads else max(pad_token_id or 0, 0),
+        problem_type=problem_type,
+        n_classes=model.config.num_labels if has_classes else 0,
+        repads=repads,
+    )
+
+
+def _infer_problem_type(config: Any, n_values: int) -> str:
+    """Return the problem type of a classifier whose items have `n_values` labels each."""
+    problem_type = SINGLE_LABEL if n_values == 1 else MULTI_LABEL
+    problem_type = config.problem_type or ("regression" if config.num_labels == 1 else problem_type)
+    expected = 1 if problem_type == SINGLE_LABEL else config.num_labels
+    if n_values != expected:
+        raise ConfigError(
+            f"an item's labels have {n_values} value(s), and a model with num_labels = "
+            f'{config.num_labels} and problem_type = "{problem_type}" takes {expected}. Give '
+            "from_pretrained the num_labels and the problem_type of your data"
+        )
+    return str(problem_type)
+
+
+def _choose_pad_token(model: Any) -> int:
+    """Return the end-of-text token, with which a classifier without a padding token is padded."""
+    token = getattr(model.config.get_text_config(), "eos_token_id", None)
+    if token is None:
+        raise ConfigError(
+            f"this {type(model).__name__} has no padding token, by which it finds the end of a "
+            "text. Give from_pretrained pad_token_id = a token that ends none of your texts"
+        )
+    return int(np.ravel(token)[0])
+
+
+def _spread_rows(n_items: int, count: int) -> np.ndarray:
+    """Return up to `count` evenly spaced indices, with the first and the last."""
+    return np.linspace(0, n_items - 1, min(count, n_items)).astype(np.int64)
+
+
+def _find_common_length(arguments: ModelArguments, *splits: TorchDatasetAdapter) -> int:
+    """Return the length of the longest text if the lengths differ, and else 0.
+
+    The softmax of question answering includes the padding. With padding to the longest text of a
+    micro-batch, the loss would depend on how the batch is divided.
+    """
+
+    def read_lengths(count: int | None) -> Iterator[int]:
+        for split in splits:
+            for row in split.rows[_spread_rows(len(split), count or len(split))].tolist():
+                yield len(arguments.select(split.dataset[row]).get("input_ids", ()))
+
+    return max(read_lengths(None)) if len(set(read_lengths(_TRIAL_ITEMS))) > 1 else 0
+
+
+def _find_class_names(dataset: Any) -> list[str]:
+    """Return the names of a dataset's `classes`, or those of a Hugging Face `ClassLabel`."""
+    dataset = unwrap_subset(dataset)
+    features = getattr(dataset, "features", None)
+    if not isinstance(features, Mapping):
+        return [name for name in getattr(dataset, "classes", ()) if isinstance(name, str)]
+    feature = features.get("labels", features.get("label"))
+    of_token = getattr(feature, "feature", feature)
+    return list(getattr(of_token, "names", ()))
+
+
+def _are_copies(tokens_BT: Any, labels_BT: Any, shift: int = 0) -> bool:
+    """Return True if every label that counts is the token `shift` positions after it."""
+    is_comparable = isinstance(tokens_BT, Tensor) and isinstance(labels_BT, Tensor)
+    if not (is_comparable and tokens_BT.ndim == 2 and tokens_BT.shape == labels_BT.shape):
+        return False
+    labels_BT = labels_BT[:, : labels_BT.shape[1] - shift]
+    return bool(((labels_BT == tokens_BT[:, shift:]) | (labels_BT < 0)).all())
+
+
+def _find_shifts(pairs: list[tuple[Any, Any]]) -> list[int]:
+    """Return which of the shifts 0 and 1 turn the tokens of all pairs into their labels."""
+    return [shift for shift in (0, 1) if all(_are_copies(*pair, shift) for pair in pairs)]
+
+
+def _has_unshifted_targets(data: DataSets) -> bool:
+    """Return True if the targets of (input, target) pairs are the input tokens themselves."""
+
+    def without_ignored(tokens: Any, targets: Any) -> tuple[Any, Any]:
+        if isinstance(targets, Tensor) and data.spec.ignore_index is not None:
+            targets = targets.masked_fill(targets == data.spec.ignore_index, IGNORED_LABEL)
+        return tokens, targets
+
+    train: Any = data.train
+    if not data.first_batch or not _are_copies(*without_ignored(*data.first_batch)):
+        return False
+    rows = _spread_rows(len(train.dataset), _TRIAL_ITEMS).tolist()
+    pairs = [without_ignored(*train.reader.read_batch(train.dataset, [row])) for row in rows]
+    return _find_shifts(pairs) == [0]
+
+
+def _check_named_labels(model: Any, samples: TorchDatasetAdapter) -> None:
+    """Read some items, and raise ConfigError if a decoder would shift their labels wrongly."""
+    rows = samples.rows[_spread_rows(len(samples), _TRIAL_ITEMS)].tolist()
+    inputs: list[Any] = [samples.reader.read_batch(samples.dataset, [row])[0] for row in rows]
+    batches = [batch.tree for batch in inputs]
+    if not (is_decoder(model) and batches[0].keys() >= {"input_ids", "labels"}):
+        return
+    pairs = [(batch["input_ids"], batch["labels"]) for batch in batches]
+    for row, (tokens, labels) in zip(rows, pairs, strict=True):
+        if tokens.shape != labels.shape:
+            raise ConfigError(
+                f"item {row} has {tokens.numel()} input_ids and {labels.numel()} labels. For "
+                f"{type(model).__name__}, input_ids hold the prompt and the answer, and labels are "
+                f"a copy of them with {IGNORED_LABEL} on the prompt"
+            )
+    shifts = _find_shifts(pairs)
+    if shifts == [0] and not shifts_labels(model):
+        raise ConfigError(_describe_missing_shift(model))
+    if shifts == [1] and shifts_labels(model):
+        raise ConfigError(
+            f"the labels are already shifted to the next token, and {type(model).__name__} would "
+            'shift them again. Make them a copy of input_ids, or add inputs = "input_ids", '
+            f'targets = "labels" and ignore_index = {IGNORED_LABEL} to [data]'
+        )
+
+
+def _describe_missing_shift(model: Any) -> str:
+    return (
+        f"{type(model).__name__} does not shift its labels, so it would learn to repeat its input. "
+        "Load another model, or let a data function return labels that are the next tokens"
+    )
+
+
+def _drops_needed_mask(model: Any, dataset: Any) -> bool:
+    """Return True if the items have a mask that the model does not get, and that would matter."""
+    if not isinstance(dataset, DictToPairDataset):
+        return False
+    if "attention_mask" not in dataset.unused_fields & _list_arguments(model):
+        return False
+    has_causal_layers = any(getattr(layer, "is_causal", False) for layer in model.modules())
+    is_causal = is_decoder(model) or (has_causal_layers and not model.config.is_encoder_decoder)
+    for row in _spread_rows(len(dataset), _MASK_TRIAL_ITEMS).tolist():
+        mask_T = np.asarray(dataset.source[row]["attention_mask"]).astype(int)
+        # Causal attention never sees the padding that follows a text.
+        if (np.diff(mask_T) > 0).any() if is_causal else not mask_T.all():
+            return True
+    return False
