@@ -45,6 +45,13 @@ def sleep(split, rows, epoch):
     print(os.getpid(), flush=True)
     time.sleep(300)
 def pairs(items): return torch.stack([i[0] for i in items]), torch.tensor([i[1] for i in items])
+class Masking:
+    rng = None
+    def __call__(self, items):
+        self.rng = self.rng or np.random.default_rng(7)
+        inputs = torch.from_numpy(self.rng.random((len(items), 3), "float32"))
+        return inputs, torch.tensor([i[1] for i in items])
+masking = Masking()
 """
 
 
@@ -58,9 +65,9 @@ def source(workers, **args):
     return {"kind": "shaken:data", "collate": "shaken:pairs", "workers": workers, "args": args}
 
 
-def train(folder, workers, steps, resume="never"):
+def train(folder, workers, steps, resume="never", **data):
     tree = {
-        "data": source(workers), "model": {"kind": "logistic"}, "lr": {"base": 0.1},
+        "data": source(workers) | data, "model": {"kind": "logistic"}, "lr": {"base": 0.1},
         "batch": {"batch_global": 8}, "train": {"steps": steps},
         "record": {"every_steps": 1, "progress": "none"},
     }  # fmt: skip
@@ -79,6 +86,13 @@ def test_results_are_bitwise_identical_with_one_and_three_workers_and_resumed(tm
     assert len(set(expected.values())) == 9
     train(tmp_path / "three", 3, 4)
     assert train(tmp_path / "three", 3, 9, "auto") == expected
+
+
+def test_a_collate_function_with_its_own_generator_resumes_with_any_workers(tmp_path):
+    collate = "shaken:masking"
+    expected = train(tmp_path / "workers", 2, 9, collate=collate)
+    train(tmp_path / "thread", 0, 4, collate=collate, prefetch=2)
+    assert train(tmp_path / "thread", 0, 9, "auto", collate=collate, prefetch=2) == expected
 
 
 def test_worker_errors_are_reported():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from threading import Lock
 from typing import Any
@@ -14,6 +14,7 @@ from torch.utils.data import Dataset, default_collate
 
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
+from hpctrain.data.loading.collate_generators import SeededCollate
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
 from hpctrain.data.loading.validation_split import MAX_LISTED_ROWS, Rows
@@ -28,16 +29,20 @@ class BatchCollator:
 
     kind: str
     """The value of `data.kind`, for error messages."""
-    collate: Callable[[list[Any]], Any] | None
+    collate: SeededCollate | None
     is_opaque: bool = False
     """True if every batch is treated as an `OpaqueBatch`, which cannot be sliced by sample, even if
     its tensors happen to have one row for each item.
     """
+    seed: int = 0
+    """The run's seed, from which the collate function's own generators are seeded."""
     lock: Lock = field(default_factory=Lock)
     """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
     """
 
-    def read_batch(self, dataset: Any, rows: Sequence[int]) -> tuple[BatchData, BatchData]:
+    def read_batch(
+        self, dataset: Any, rows: Sequence[int], epoch: int = 0
+    ) -> tuple[BatchData, BatchData]:
         """Read the given dataset items and collate them into a batch (inputs, targets).
 
         If the items are not (input, target) pairs, the inputs hold everything and the targets are
@@ -69,8 +74,9 @@ class BatchCollator:
                 ) from error
         if items and not self.collate and _has_pil_image(items[0]):
             items = [(_pil_to_tensor(image), target) for image, target in items]
+        key = f"{self.seed} {epoch} {rows}" if self.collate else ""
         try:
-            batch = self.collate(items) if self.collate else default_collate(items)
+            batch = self.collate.collate(items, key) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:
             raise DataError(
                 f'data.kind = "{self.kind}": {_explain_collate_failure(items, rows) or error}; '
@@ -83,7 +89,7 @@ class BatchCollator:
             # With two items, a list of length 2 could be (inputs, targets) or hold one entry per
             # item. Collating a single item tells the two cases apart.
             if is_pair and size == 2:
-                is_pair = len(self.collate(items[:1])) == 2
+                is_pair = len(self.collate.collate(items[:1], key)) == 2
             parts = batch if is_pair else (batch, None)
             return OpaqueBatch(parts[0], size), OpaqueBatch(parts[1], size)
         if not self.collate:
@@ -141,7 +147,7 @@ class TorchDatasetAdapter:
         rows = self.rows[indices].tolist()
         spec = self.spec
         if self.workers is None:
-            inputs, targets = self.reader.read_batch(self.dataset, rows)
+            inputs, targets = self.reader.read_batch(self.dataset, rows, epoch)
         else:
             split_index = 1 if self.name == "validation" else 0
             inputs, targets = self.workers.read_batch(split_index, rows, epoch)

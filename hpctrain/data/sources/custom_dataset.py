@@ -15,6 +15,7 @@ from torch.utils.data import Dataset, IterableDataset
 from hpctrain.config_base import import_user_function
 from hpctrain.data import label_type_detection
 from hpctrain.data.label_type_detection import get_dataset_targets, unwrap_subset
+from hpctrain.data.loading.collate_generators import SeededCollate
 from hpctrain.data.loading.dict_dataset import (
     DictToPairDataset,
     FieldNames,
@@ -87,10 +88,10 @@ def wrap_datasets(
     `infer_spec`.
     """
     is_opaque = spec.form == OPAQUE_FORM
-    reader = _make_batch_collator(config.kind, config.collate, is_opaque)
+    reader = _make_batch_collator(config.kind, config.collate, is_opaque, seed)
     workers = None
     if config.workers:
-        args = (config.kind, factory, config.collate, is_opaque)
+        args = (config.kind, factory, config.collate, is_opaque, seed)
         workers = DataWorkerPool(config.workers, _make_worker_reader, args, seed, config.kind)
     held_out = train if test is None else test
     splits = [
@@ -337,10 +338,12 @@ def _pick_train_and_validation(kind: str, named: Mapping[str, Any]) -> Any:
     return (named["train"], named[others[0]]) if others else named["train"]
 
 
-def _make_batch_collator(kind: str, collate: str | None, is_opaque: bool = False) -> BatchCollator:
+def _make_batch_collator(
+    kind: str, collate: str | None, is_opaque: bool = False, seed: int = 0
+) -> BatchCollator:
     # The empty list stands for the items, so that the function's signature can be checked.
     function = import_user_function("data.collate", collate, []) if collate else None
-    return BatchCollator(kind, function, is_opaque)
+    return BatchCollator(kind, SeededCollate(function) if function else None, is_opaque, seed)
 
 
 def _make_worker_reader(
@@ -348,10 +351,11 @@ def _make_worker_reader(
     make: Callable[[], tuple[Any, Any]],
     collate: str | None,
     is_opaque: bool,
+    seed: int,
 ) -> BatchReader:
     """Recreate the datasets in a data-loading process, and return a function that reads batches."""
     with temporary_seed(_FACTORY_SEED):
         train, test = make()
     splits = (train, train if test is None else test)
-    reader = _make_batch_collator(kind, collate, is_opaque)
-    return lambda split, rows, epoch: reader.read_batch(splits[split], rows)
+    reader = _make_batch_collator(kind, collate, is_opaque, seed)
+    return lambda split, rows, epoch: reader.read_batch(splits[split], rows, epoch)
