@@ -46,7 +46,7 @@ def check(
     if missing and ranks:
         raise DataError(missing)
     unread = ""
-    if not missing and loaded.run.data.kind in ("table", "libsvm"):
+    if not missing and loaded.run.data.kind in ("table", "text_table", "libsvm"):
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
         unread = check_csv_and_libsvm_files(loaded.run.data)

@@ -94,7 +94,9 @@ def _format_example_list(*, lists_all: bool) -> str:
     rows = [("example", "dataset", "purpose")]
     for name, purpose in purposes.items():
         data = load_config(paths[name]).run.data
-        without_download = "(your files)" if data.kind in ("table", "images") else "(built in)"
+        without_download = (
+            "(your files)" if data.kind in ("table", "text_table", "images") else "(built in)"
+        )
         data_set = example_dataset_name(data) or without_download
         rows.append((name, data_set, purpose))
     lines = align_columns(rows, "<<<")

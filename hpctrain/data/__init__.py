@@ -19,6 +19,7 @@ from hpctrain.data.config import (
     NamedColumns,
     Synthetic,
     Text,
+    TextTable,
 )
 
 __all__ = [
@@ -33,4 +34,5 @@ __all__ = [
     "NamedColumns",
     "Synthetic",
     "Text",
+    "TextTable",
 ]

@@ -453,7 +453,7 @@ class ArrayFiles(OnDisk, ItemSource):
 
 
 class NamedColumns(Source):
-    """[data] kind = "table": a CSV or Parquet table with named columns, read by pandas.
+    """[data] kind = "table": a CSV, JSONL or Parquet table with named columns, read by pandas.
 
     Text columns are one-hot encoded. Columns are standardized to mean 0 and standard deviation 1
     over the training rows. The run prints how it interpreted the table; an ambiguous table is
@@ -521,6 +521,97 @@ class NamedColumns(Source):
 
     def _has_class_labels(self) -> bool:
         return self.task != "regression"
+
+
+class TextTable(Source):
+    """[data] kind = "text_table": a CSV, JSONL or Parquet table of texts, for a Hugging Face model.
+
+    Its columns define the job. `inputs` and `targets` are classification or regression. `prompt`
+    and `answer` are instruction tuning for a decoder, and text to text for an encoder-decoder
+    model. `messages` is instruction tuning on whole conversations.
+    """
+
+    kind: Literal["text_table"] = "text_table"
+    """The dataset type."""
+    train: str
+    """Training file; a CSV or JSONL file may be compressed as .gz, .bz2 or .xz."""
+    test: str = ""
+    """Validation file; by default a part of the training file is held out."""
+    test_fraction: float | None = Field(default=None, gt=0, lt=1)
+    """Fraction of the rows held out for validation (the same for every seed); by default 0.2
+    without `test`.
+    """
+    inputs: str | list[str] = []
+    """Column of the text, or two columns for a pair of texts."""
+    targets: str | list[str] = []
+    """Column of the labels or numbers to be predicted, or several columns of numbers."""
+    prompt: str = ""
+    """Column of the prompts."""
+    answer: str = ""
+    """Column of the answers, on which the loss is computed."""
+    messages: str = ""
+    """Column of conversations, each a list of objects with a `role` and a `content`. The loss is
+    computed on the turns of the role "assistant".
+    """
+    max_tokens: int | None = Field(default=None, ge=1)
+    """Number of tokens to which longer rows are cut; by default the model's limit."""
+    tokenizer: Annotated[str, Field(min_length=1)] | None = None
+    """A tokenizer, as the name or folder that AutoTokenizer.from_pretrained takes; by default the
+    model's.
+    """
+    drop_empty: bool = False
+    """Drop rows with empty cells. If false, such rows are an error."""
+    task: Literal["classification", "regression"] | None = None
+    """The learning task for `targets`. The default is "classification" if the column holds text or
+    up to 20 distinct integers.
+    """
+    classes: list[str] = []
+    """Class names in the order of the model's outputs; by default the target column's values."""
+    options: dict[str, Any] = {}
+    """Arguments of pandas.read_csv or pandas.read_parquet, such as { encoding = "cp1252" }."""
+
+    @property
+    def input_columns(self) -> list[str]:
+        """The columns that the model needs for a prediction."""
+        if not self.inputs:
+            return [self.prompt or self.messages]
+        return [self.inputs] if isinstance(self.inputs, str) else self.inputs
+
+    @property
+    def text_columns(self) -> list[str]:
+        """The columns that training tokenizes."""
+        return self.input_columns + ([self.answer] if self.answer else [])
+
+    @property
+    def target_columns(self) -> list[str]:
+        """The columns of `targets`."""
+        return [self.targets] if self.targets and isinstance(self.targets, str) else [*self.targets]
+
+    @model_validator(mode="after")
+    def _check_columns(self) -> TextTable:
+        given = [
+            k for k in ("inputs", "targets", "prompt", "answer", "messages") if getattr(self, k)
+        ]
+        if given not in (["inputs", "targets"], ["prompt", "answer"], ["messages"]):
+            raise ValueError(
+                "name the columns in inputs and targets, or in prompt and answer, or in messages; "
+                f"got {' and '.join(given) or 'none of these keys'}"
+            )
+        if len(self.input_columns) > 2:
+            raise ValueError("inputs takes one column, or two for a pair of texts; join the others")
+        columns = self.text_columns + self.target_columns
+        if len(set(columns)) < len(columns):
+            raise ValueError(f"name each column only once; got {', '.join(columns)}")
+        if (self.task or self.classes) and not self.targets:
+            raise ValueError("task and classes apply only to targets; remove them")
+        if self.classes and self.task == "regression":
+            raise ValueError('task = "regression" has no classes; remove one of the two keys')
+        if self.test and self.test_fraction is not None:
+            raise ValueError("give test or test_fraction, not both")
+        return self
+
+    def _has_class_labels(self) -> bool:
+        return bool(self.targets) and self.task != "regression"
 
 
 class Text(OnDisk):
@@ -713,6 +804,8 @@ class CustomData(ItemSource):
         return self
 
 
-_FileSource = Idx | CifarBinary | ImageFolder | ArrayFiles | NamedColumns | Text | Libsvm
+_FileSource = (
+    Idx | CifarBinary | ImageFolder | ArrayFiles | NamedColumns | TextTable | Text | Libsvm
+)
 DataConfig = Annotated[Digits | _FileSource | Synthetic | CustomData, TaggedConfigUnion("data")]
 """The [data] section: the union of all dataset configurations, selected by `kind`."""

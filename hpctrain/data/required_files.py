@@ -16,6 +16,7 @@ from hpctrain.errors import DataError
 _CIFAR_ARCHIVE = "cifar-10-binary.tar"
 _CIFAR_PICKLED = ("cifar-10-batches-py", "cifar-10-python.tar.gz")
 _SPLITS = {"train": "training", "test": "validation"}
+_Table = config.NamedColumns | config.TextTable
 
 
 class _RequiredFile(NamedTuple):
@@ -92,7 +93,7 @@ def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
             key: _RequiredFile(f"the array of data.{key}", [name.partition(":")[0]])
             for key, name in source.list_arrays().items()
         }
-    elif isinstance(source, config.ImageFolder | config.NamedColumns | config.Text | config.Libsvm):
+    elif isinstance(source, config.ImageFolder | _Table | config.Text | config.Libsvm):
         keys = list(_SPLITS)
     else:
         return {}
@@ -108,7 +109,7 @@ def _describe_file(source: config.Source, key: str, name: str) -> _RequiredFile:
         return _RequiredFile(f"the {key.replace('_', ' ')}", paths)
     if isinstance(source, config.ImageFolder):
         return _RequiredFile(f"the {_SPLITS[key]} images", [name])
-    if isinstance(source, config.NamedColumns):
+    if isinstance(source, _Table):
         return _RequiredFile(f"the table of data.{key}", compressed_name_variants(name))
     content = "text" if isinstance(source, config.Text) else "examples"
     return _RequiredFile(f"the {_SPLITS[key]} {content}", compressed_name_variants(name))

@@ -23,9 +23,11 @@ from hpctrain.data.sources.image_folder import ImageFileDataset, read_thumbnail
 from hpctrain.data.sources.libsvm import SparseMatrixDataset
 from hpctrain.data.sources.text_corpus import TokenWindowDataset
 from hpctrain.data.spec import DataSets, Samples
+from hpctrain.data.text_table.samples import TextSamples
 from hpctrain.data.value_summary import (
     MAX_SCATTERED_ROWS,
     Summary,
+    hash_bytes,
     hash_texts,
     pick_rows,
     spread_rows,
@@ -83,6 +85,9 @@ def _summarize_samples(source: Source, samples: Samples, is_unseeded: bool) -> d
         return {"inputs": inputs, "targets": _summarize(samples.targets)}
     if isinstance(samples, TokenWindowDataset):
         return {"tokens": _summarize_tokens(samples)}
+    if isinstance(samples, TextSamples):
+        hashes = [hash_bytes(array.data) for array in vars(samples.rows).values()]
+        return {"tokens": Summary(hash_texts(hashes)), "targets": _summarize(samples.targets_N)}
     if isinstance(samples, ImageFileDataset):
         assert isinstance(source, ImageFolder)
         images = _summarize_images(samples, exif_orientation=source.exif_orientation)

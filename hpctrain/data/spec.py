@@ -151,9 +151,11 @@ class DataSets:
     unreadable: Collection[str] = ()
     """Files that this rank has failed to read so far, and replaced with others."""
     fields: dict[str, Any] = field(default_factory=dict)
-    """The axes, coordinates and units of array files, as JSON data."""
+    """The axes, coordinates and units of array files, or a text table's format, as JSON data."""
     is_unseeded: bool = False
     """True if the user's function made a generator without a seed, so its values may be random."""
+    tokenizer: Any = None
+    """The tokenizer of a text table, as it is exported; only rank 0 has it."""
     first_batch: tuple[BatchData, BatchData] | None = None
     """The first item of a user's dataset, as it was read to infer `spec`."""
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 from pathlib import Path
 
-from hpctrain.data.config import Libsvm, NamedColumns, Source
+from hpctrain.data.config import Libsvm, NamedColumns, Source, TextTable
 from hpctrain.data.file_io import DecompressingReader
 from hpctrain.data.required_files import find_required_files
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_size_checked_chunks
@@ -27,7 +27,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
             were read cannot be used.
         ConfigError: a key does not fit the table's columns.
     """
-    if not isinstance(source, NamedColumns | Libsvm):
+    if not isinstance(source, NamedColumns | TextTable | Libsvm):
         return ""
     # Reading also checks the size limits, which is all that is checked of LIBSVM files here.
     small = [
@@ -40,6 +40,8 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     from hpctrain.data.sources.tabular import check_first_rows, parse_table_for_loading
 
     try:
+        if isinstance(source, TextTable):
+            return _check_text_table(source, is_small=all(small))
         if all(small):
             for text in parse_table_for_loading(source).metadata["warnings"]:
                 warn_user(f"warning: {text}")
@@ -48,6 +50,19 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     except BackendError:
         return "the table, because pyarrow is not installed here"
     return f"the table's rows after the first {PREVIEW_ROWS:,}; with --ranks 1, all are read"
+
+
+def _check_text_table(source: TextTable, *, is_small: bool) -> str:
+    from hpctrain.data.text_table.rows import CHUNK_ROWS
+    from hpctrain.data.text_table.targets import check_rows, split_table
+
+    files = find_required_files(source)
+    if is_small:
+        split_table(source, files)
+        return "the texts' tokens; with --ranks 1, they are tokenized"
+    for path in files.values():
+        check_rows(source, path, n_chunks=1)
+    return f"the table's rows after the first {CHUNK_ROWS:,}; with --ranks 1, all are tokenized"
 
 
 def _is_small_text_file(path: Path) -> bool:

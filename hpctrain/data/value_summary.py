@@ -102,7 +102,7 @@ def hash_texts(texts: Iterable[str]) -> str:
     return hash_bytes("\0".join(texts).encode(errors="replace"))
 
 
-def hash_bytes(content: bytes) -> str:
+def hash_bytes(content: bytes | memoryview) -> str:
     """Return a hash of 16 hexadecimal digits."""
     return hashlib.sha256(content).hexdigest()[:16]
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import Field, model_validator
 
 from hpctrain.config_base import IMPORT_PATH_RE, Table, TaggedConfigUnion
-from hpctrain.data.config import Source, Text
+from hpctrain.data.config import Source, Text, TextTable
 from hpctrain.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -32,6 +32,11 @@ class ModelKeys(Table):
         Raises:
             ValueError: It does not.
         """
+        if isinstance(data, TextTable):
+            raise ValueError(
+                'data.kind = "text_table" needs a Hugging Face model; in [model], write a line '
+                'such as kind = "transformers:AutoModelForSequenceClassification.from_pretrained"'
+            )
 
 
 class ModelTable(ModelKeys):
@@ -233,6 +238,12 @@ class CustomModel(ModelKeys):
         if self.uses_from_pretrained and isinstance(data, Text) and not data.tokenizer:
             name = self.args.get("pretrained_model_name_or_path", "NAME")
             raise ValueError(data.describe_missing_tokenizer(name))
+        is_named = "pretrained_model_name_or_path" in self.args
+        if isinstance(data, TextTable) and not (is_named or data.tokenizer):
+            raise ValueError(
+                "the texts need a tokenizer: in [model], write args = "
+                '{ pretrained_model_name_or_path = "NAME" }, or name one in data.tokenizer'
+            )
 
 
 _BuiltInModel = Logistic | Mlp | Cnn | Resnet20 | Unet | Gpt

@@ -40,7 +40,7 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
             a module, has uninitialized lazy layers or does not fit the data.
     """
     if config.uses_from_pretrained:
-        module = load_pretrained_model(config, is_new_run=is_new_run)
+        module = load_pretrained_model(config, spec, is_new_run=is_new_run)
     else:
         # Record `eval()` calls during the import too, since importing may build a part of the
         # model.

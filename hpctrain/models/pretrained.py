@@ -26,8 +26,10 @@ _MAX_BYTE_VOCABULARY = 512
 """The largest vocabulary of a byte-level model, including special tokens and padding."""
 
 
-def load_pretrained_model(config: CustomModel, *, is_new_run: bool = True) -> Any:
+def load_pretrained_model(config: CustomModel, spec: Spec, *, is_new_run: bool = True) -> Any:
     """Call the configured `from_pretrained` method with `[model.args]` and return the model.
+
+    For a text table, the classes or targets that `spec` describes set the size of the head.
 
     Raises:
         ConfigError: The method is missing or rejects the arguments, or the weights do not fit.
@@ -39,7 +41,20 @@ def load_pretrained_model(config: CustomModel, *, is_new_run: bool = True) -> An
             f'model.kind = "{config.kind}" needs transformers: pip install transformers'
         )
     load = import_user_function("model", config.kind, **config.args)
-    return call_from_pretrained(load, config.kind, config.args, is_new_run=is_new_run)
+    args = config.args
+    has_table_targets = spec.by_name and spec.task in ("classification", "regression")
+    if has_table_targets and "id2label" not in args:
+        # This also sets num_labels. The names of a pretrained head give way to the data's.
+        names = {index: f"LABEL_{index}" for index in range(spec.n_outputs)}
+        args = {"id2label": names, "label2id": {name: n for n, name in names.items()}} | args
+        if (given := args.pop("num_labels", spec.n_outputs)) != spec.n_outputs:
+            raise ConfigError(
+                f"the data need {spec.n_outputs} output(s), not num_labels = {given}; remove it "
+                "from [model.args]. data.classes can list classes that the file lacks"
+            )
+    return call_from_pretrained(
+        load, config.kind, args, is_new_run=is_new_run, replaces_head=has_table_targets
+    )
 
 
 def switch_off_kv_cache(module: Any) -> None:
@@ -87,7 +102,7 @@ def check_language_models(module: nn.Module, spec: Spec, *, is_loaded: bool) -> 
         ConfigError: the data have more tokens or longer windows than a model takes, or a loaded
             one does not predict next tokens. One inside the user's own module only gets a warning.
     """
-    if spec.task == "language" and not hasattr(module, "per_sample_loss"):
+    if spec.task == "language" and not spec.by_name and not hasattr(module, "per_sample_loss"):
         is_text_model = is_loaded and hasattr(module, "get_input_embeddings")
         models = [unwrap_peft(module)] if is_text_model else _find_pretrained_text_models(module)
         for model in models:
@@ -103,7 +118,7 @@ def check_causality(module: nn.Module, data: Source, spec: Spec) -> None:
     Raises:
         ConfigError: It does not, and the data are text. Other data may have other targets.
     """
-    if spec.task != "language" or hasattr(module, "per_sample_loss"):
+    if spec.task != "language" or spec.by_name or hasattr(module, "per_sample_loss"):
         return
     model = unwrap_peft(module)
     if model not in _find_pretrained_text_models(module):
@@ -219,7 +234,7 @@ def _describe_missing_causality(model: Any, spec: Spec) -> str:
     # Token classification has far fewer classes than the vocabulary has tokens.
     targets_are_tokens = 2 * spec.n_outputs > n_embeddings
     next_token = spec.ignore_index is None and targets_are_tokens
-    if not next_token or _may_be_causal_language_model(model, n_embeddings):
+    if not next_token or may_be_causal_language_model(model, n_embeddings):
         return ""
     return (
         f"{type(model).__name__} is no causal language model: it has no logits for the next "
@@ -228,7 +243,7 @@ def _describe_missing_causality(model: Any, spec: Spec) -> str:
     )
 
 
-def _may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
+def may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     """Return False if a model has no logits for the next token, or sees future tokens.
 
     It tests that the first logits do not depend on the second token; no config tells reliably.

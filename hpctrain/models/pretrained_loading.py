@@ -28,7 +28,12 @@ _READERS = ("json", "pickle", "safetensors", "torch.serialization", "zipfile")
 
 
 def call_from_pretrained(
-    load: Callable[..., Any], kind: str, args: dict[str, Any], *, is_new_run: bool
+    load: Callable[..., Any],
+    kind: str,
+    args: dict[str, Any],
+    *,
+    is_new_run: bool,
+    replaces_head: bool = False,
 ) -> Any:
     """Return the model that a `from_pretrained` method loads.
 
@@ -37,6 +42,7 @@ def call_from_pretrained(
         kind: Its name in the configuration.
         args: Its arguments.
         is_new_run: False accepts a model that is mostly random, because trained weights follow.
+        replaces_head: True lets a new head replace a pretrained one of another size.
 
     Raises:
         ConfigError: The arguments are refused, or the weights belong to another model.
@@ -55,8 +61,12 @@ def call_from_pretrained(
     if not has_report:
         return loaded
     model, report = loaded
-    if report["mismatched_keys"] and not args.get("ignore_mismatched_sizes"):
-        key, stored, wanted = min(report["mismatched_keys"])
+    mismatched = report["mismatched_keys"]
+    if replaces_head:
+        body = f"{model.base_model_prefix}."
+        mismatched = [entry for entry in mismatched if entry[0].startswith(body)]
+    if mismatched and not args.get("ignore_mismatched_sizes"):
+        key, stored, wanted = min(mismatched)
         raise ConfigError(
             f'the weights of "{name}" do not fit {type(model).__name__}: {key} has the shape '
             f"{tuple(stored)} there, and the model needs {tuple(wanted)}. Check model.kind and "

@@ -8,6 +8,7 @@
     logs/rank-00000.log             one log per rank (log_files.py)
     claims/00000001/                the lease that locks the folder for one job (lock/lease.py)
     checkpoints/step-00000100/      (checkpoint/manifest.py)
+    tokens.npz                      the tokens of a text table, which a resume reuses
     STOP                            if present, requests that the run stop
 
 Only rank 0 writes these files; the other ranks know the path and the attempt. As an exception, a
@@ -40,6 +41,7 @@ from hpctrain.runs.status import RunStatus, get_process_identity, read_status
 
 log = logging.getLogger(__name__)
 
+TOKENS_FILE = "tokens.npz"
 _STATUS_EVERY_S = 5.0
 
 FinalState = Literal["stopped", "complete", "failed"]

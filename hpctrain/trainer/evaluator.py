@@ -16,6 +16,7 @@ from hpctrain.data.loading.eval_loader import iter_eval_batches
 from hpctrain.data.loading.nested_batch import BatchData
 from hpctrain.data.loading.sampler import eval_batch_indices
 from hpctrain.data.sources.image_folder import ImageFileDataset
+from hpctrain.data.text_table.samples import TextSamples
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.custom_loss import LossTerms
 from hpctrain.models.loss import OnErrors, count_loss_targets, regression_rmse, validation_loss
@@ -229,6 +230,9 @@ def validation_batches(
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
+    # A metrics function gets the samples in their order.
+    if isinstance(samples, TextSamples) and ranges and not ctx.config.evaluate.metrics:
+        ranges = samples.sort_by_length(ranges)
     batches = iter_eval_batches(samples, ranges, ctx.device, ctx.data.processes)
     for indices, (inputs, targets) in zip(ranges, batches, strict=True):
         ctx.send_watchdog_heartbeat("evaluate")

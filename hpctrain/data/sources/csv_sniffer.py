@@ -23,7 +23,7 @@ MAX_COLUMNS = 100_000
 _START_LINES = 10_000
 _START_ROWS = 20
 """The layout is inferred from the first `_START_ROWS` rows within `_START_LINES` lines."""
-_SEPARATORS = (";", "\t", "|", ",")
+SEPARATORS = (";", "\t", "|", ",")
 """The candidate separators. If several fit equally well, the earliest is chosen."""
 _BLANKS = r"\s+"
 # Matches a quoted cell: its opening quote comes first, or follows a separator or a blank.
@@ -115,7 +115,7 @@ def _choose_options(
     if start.startswith(_ARCHIVES):
         raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
     encoding = options.get("encoding", find_encoding(start))
-    lines = _read_first_lines(path, start, encoding)
+    lines = _decode_first_lines(path, start, encoding)
     sniffed = _infer_read_csv_options(path, lines, options.get("sep", options.get("delimiter")))
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
     kwargs |= sniffed | options
@@ -174,7 +174,14 @@ def check_column_count(path: Path, n_columns: int) -> None:
         )
 
 
-def _read_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
+def read_first_lines(path: Path, options: dict[str, Any]) -> list[str]:
+    """Return the lines of a CSV file in which its header is looked for."""
+    with DecompressingReader(path) as stream:
+        start = b"".join(islice(iter_size_checked_chunks(stream), 1))
+    return _decode_first_lines(path, start, options.get("encoding", find_encoding(start)))
+
+
+def _decode_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     """Decode the first lines of a CSV file, from which its separator and header are detected."""
     lines = []
     n_rows = 0
@@ -234,7 +241,7 @@ def _detect_separator(rows: list[str]) -> str:
 
     Blanks also occur inside cells, so they are chosen only where no separator fits half the rows.
     """
-    fits = {sep: _longest_run_of_equal_width(rows, sep) for sep in _SEPARATORS}
+    fits = {sep: _longest_run_of_equal_width(rows, sep) for sep in SEPARATORS}
     best = max(fits, key=fits.__getitem__)
     if 2 * fits[best] >= len(rows):
         return best

@@ -1,4 +1,4 @@
-"""Loads CSV and Parquet tables: column selection, one-hot encoding and standardization."""
+"""Loads CSV, JSONL and Parquet tables: column selection, one-hot encoding and standardization."""
 
 from __future__ import annotations
 
@@ -27,6 +27,7 @@ from hpctrain.data.sources.csv_sniffer import (
     iter_csv,
     read_csv,
 )
+from hpctrain.data.sources.json_table import is_json, iter_json
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -133,7 +134,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     files = find_required_files(config)
     config = _normalize_column_names(config)
     path = files["train"]
-    frames = {key: _read_dataframe(file, config) for key, file in files.items()}
+    frames = {key: read_dataframe(file, config.options) for key, file in files.items()}
     inputs, targets, left_out = _select_columns(config, files, frames)
     codes = _find_code_columns(config, frames, inputs, targets)
     spelled = _read_spellings(config, files, frames, [] if config.codes_as_numbers else codes)
@@ -146,11 +147,11 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
         raise DataError(f"{empty}: has no rows{cause}")
     columns = [_parse_column(config, files, data[name], config.classes) for name in targets]
     spelled = spelled.reindex(data.index)
-    targets_N, meta = _encode_targets(config, path, columns, ~held_out, spelled.get(targets[0]))
+    targets_N, meta = encode_targets(config, path, columns, ~held_out, spelled.get(targets[0]))
     meta["found"]["codes_as_numbers"] = config.codes_as_numbers and bool(codes)
     is_regression = meta["task"] == "regression"
 
-    train, test = _split_rows(config, held_out, None if is_regression else targets_N)
+    train, test = split_rows(config, held_out, None if is_regression else targets_N)
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     parts = []
@@ -218,7 +219,7 @@ def _plan_table_arrays(
     return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
 
 
-def _split_rows(
+def split_rows(
     config: NamedColumns, held_out_N: np.ndarray, labels_N: np.ndarray | None
 ) -> tuple[np.ndarray, np.ndarray]:
     """Return the indices of the training rows and of the validation rows."""
@@ -280,7 +281,8 @@ def _read_spellings(
     for key, frame in frames.items():
         is_text = all(pandas.api.types.is_string_dtype(frame[name]) for name in names)
         is_spelled = is_text or _is_parquet(files[key])
-        parts[key] = (frame if is_spelled else _read_dataframe(files[key], config, names))[names]
+        spelled = frame if is_spelled else read_dataframe(files[key], config.options, names)
+        parts[key] = spelled[names]
     return pandas.concat(parts)
 
 
@@ -297,19 +299,29 @@ def _is_parquet(path: Path) -> bool:
     return True
 
 
-def _read_dataframe(path: Path, config: NamedColumns, text_columns: Collection[str] = ()) -> Any:
-    """Read a CSV or Parquet file into a DataFrame with stripped, NFC-normalized column names."""
+def is_csv(path: Path) -> bool:
+    """Return True for a table that is neither Parquet nor JSON."""
+    return not _is_parquet(path) and not is_json(path)
+
+
+def read_dataframe(path: Path, options: dict[str, Any], text_columns: Collection[str] = ()) -> Any:
+    """Read a whole table into a DataFrame with stripped, NFC-normalized column names."""
     import pandas
 
-    if not _is_parquet(path):
-        frame = read_csv(path, config.options, text_columns)
+    if is_csv(path):
+        frame = read_csv(path, options, text_columns)
         # The check for a totals row needs numeric columns, so skip it when columns are read as
         # text.
-        if not text_columns and "nrows" not in config.options:
+        if not text_columns and "nrows" not in options:
             check_no_totals_row(path, frame)
+    elif not _is_parquet(path):
+        if unknown := sorted(options.keys() - {"encoding"}):
+            raise ConfigError(f"data.options: {path} is JSON, and takes no {unknown[0]}; remove it")
+        [frame] = iter_json(path, options.get("encoding"), text_columns, rows=None)
+        frame = frame.dropna(how="all")
     else:
         try:
-            frame = pandas.read_parquet(path, **config.options)
+            frame = pandas.read_parquet(path, **options)
         except ImportError:
             raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
         except TypeError as error:
@@ -326,7 +338,7 @@ def _read_dataframe(path: Path, config: NamedColumns, text_columns: Collection[s
 def iter_table_chunks(
     path: Path, options: dict[str, Any], text_columns: Collection[str], rows: int
 ) -> Iterator[Any]:
-    """Yield a CSV or Parquet table as DataFrames of up to `rows` rows, numbered from 1. Local.
+    """Yield a table as DataFrames of up to `rows` rows, numbered from 1. Local.
 
     Args:
         path: The table.
@@ -337,9 +349,10 @@ def iter_table_chunks(
     Raises the errors of `load_tabular_dataset`.
     """
     start = 1
-    is_parquet = _is_parquet(path)
-    if is_parquet:
+    if _is_parquet(path):
         frames = _iter_parquet(path, rows)
+    elif is_json(path):
+        frames = iter_json(path, options.get("encoding"), text_columns, rows)
     else:
         frames = iter_csv(path, options, text_columns, rows)
     for frame in frames:
@@ -576,7 +589,7 @@ def number_format_hint(odd: str) -> str:
     return f"data.options = {options} reads such numbers; "
 
 
-def _encode_targets(
+def encode_targets(
     config: NamedColumns, path: Path, columns: list[Any], is_train: np.ndarray, spelled: Any
 ) -> tuple[np.ndarray, dict[str, Any]]:
     """Decide whether a table's target columns mean classification or regression, and encode them.

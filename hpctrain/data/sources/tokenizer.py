@@ -23,8 +23,10 @@ OFFLINE_ADVICE = (
 )
 
 
-def load_tokenizer(name: str) -> Any:
+def load_tokenizer(name: str, origin: str = "data.tokenizer", **arguments: Any) -> Any:
     """Load a tokenizer from a folder, from Hugging Face's cache or from its hub.
+
+    `origin` says in messages where the name is from, and `arguments` go to `from_pretrained`.
 
     Raises:
         BackendError: transformers is not installed.
@@ -33,16 +35,18 @@ def load_tokenizer(name: str) -> Any:
     try:
         transformers = import_module("transformers")
     except ImportError:
-        raise BackendError("data.tokenizer needs transformers: pip install transformers") from None
+        raise BackendError(f"{origin} needs transformers: pip install transformers") from None
     try:
-        tokenizer = transformers.AutoTokenizer.from_pretrained(name, trust_remote_code=False)
+        tokenizer = transformers.AutoTokenizer.from_pretrained(
+            name, **{"trust_remote_code": False} | arguments
+        )
     except (OSError, ValueError) as error:
         raise DataError(
-            f'data.tokenizer = "{name}" cannot be loaded: {error}\n{OFFLINE_ADVICE}'
+            f'{origin} = "{name}" cannot be loaded: {error}\n{OFFLINE_ADVICE}'
         ) from error
     # For a folder with a model but no tokenizer, transformers makes one without a vocabulary.
     if len(tokenizer) <= len(tokenizer.all_special_tokens):
-        raise DataError(f'data.tokenizer = "{name}" has no vocabulary. {OFFLINE_ADVICE}')
+        raise DataError(f'{origin} = "{name}" has no vocabulary. {OFFLINE_ADVICE}')
     return tokenizer
 
 

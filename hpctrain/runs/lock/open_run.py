@@ -32,7 +32,7 @@ from hpctrain.runs.lock.select_run_folder import (
 from hpctrain.runs.lock.shared_verification import verify_on_all_ranks, verify_until_answer
 from hpctrain.runs.log_files import log_to_file
 from hpctrain.runs.model_export import BEST_MODEL_FILE
-from hpctrain.runs.run_folder import RunFolder, make_write_error
+from hpctrain.runs.run_folder import TOKENS_FILE, RunFolder, make_write_error
 from hpctrain.runs.status import read_status
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
@@ -303,7 +303,7 @@ def _unlock_and_remove_if_unused(lease: RunFolderLock) -> None:
     with suppress(OSError):
         names = os.listdir(run)
         is_first_launch = leases.latest_lock_number(run) == 1
-        if is_first_launch and set(names) <= {"logs", LEASES_DIR}:
+        if is_first_launch and set(names) <= {"logs", TOKENS_FILE, LEASES_DIR}:
             # Move the entries away first, so that a job that locks the folder now creates new ones.
             unused = resolved.with_name(f".{resolved.name}.unused-{os.getpid()}")
             unused.mkdir()

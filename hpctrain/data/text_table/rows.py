@@ -1,0 +1,171 @@
+"""Reads the texts and conversations of a table, a few rows at a time, and checks their cells."""
+
+from __future__ import annotations
+
+import csv
+import json
+from collections.abc import Collection, Iterator, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NoReturn
+
+import numpy as np
+
+from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.sources.csv_sniffer import SEPARATORS, read_first_lines
+from hpctrain.data.sources.tabular import is_csv, iter_table_chunks, read_dataframe
+from hpctrain.data.text_table.chat import Conversation
+from hpctrain.errors import BackendError, ConfigError, DataError
+from hpctrain.units import join_truncated
+
+if TYPE_CHECKING:
+    from hpctrain.data.config import TextTable
+
+CHUNK_ROWS = 8192
+_ROW_OPTIONS = {"nrows", "skipfooter", "filters"}
+"""The options that select rows, which only a reader of the whole file applies."""
+_MAX_LISTED = 12
+
+
+def iter_frames(
+    path: Path, options: dict[str, Any], names: Sequence[str], *, as_text: bool = True
+) -> Iterator[Any]:
+    """Yield the columns `names` as DataFrames, whose index numbers the rows from 1. Local.
+
+    With `as_text`, cells such as NA, null and 007 stay as they are written.
+
+    Raises:
+        ConfigError: A column is missing.
+        DataError: The file is no table.
+        BackendError: pandas is not installed.
+    """
+    if not find_spec("pandas"):
+        raise BackendError('data.kind = "text_table" needs pandas: pip install pandas pyarrow')
+    columns = [to_unicode_nfc(name) for name in names]
+    text_columns = columns if as_text else []
+    if is_csv(path):
+        options = {"keep_default_na": False} | _find_header(path, options, columns) | options
+    if options.keys() & _ROW_OPTIONS:
+        whole = read_dataframe(path, options, text_columns)
+        whole.index += 1
+        frames: Any = (whole.iloc[at : at + CHUNK_ROWS] for at in range(0, len(whole), CHUNK_ROWS))
+    else:
+        frames = iter_table_chunks(path, options, text_columns, CHUNK_ROWS)
+    for frame in frames:
+        if missing := [name for name in columns if name not in frame]:
+            raise ConfigError(
+                f"there is no column {missing[0]} in {path}, which has "
+                f"{join_truncated(list(frame), _MAX_LISTED)}; correct the name in [data]"
+            )
+        yield frame[columns].set_axis(list(names), axis=1)
+
+
+def _find_header(path: Path, options: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    """Return the options of `pandas.read_csv` under which a line has all of the columns' names.
+
+    Counting separators, as for other tables, fails where cells are prose with line breaks.
+    """
+    if options.keys() & {"sep", "delimiter", "skiprows", "header", "names"}:
+        return {}
+    lines = read_first_lines(path, options)
+    for number, line in enumerate(lines):
+        for sep in reversed(SEPARATORS):  # A file with a single column gets the comma.
+            cells = next(
+                csv.reader([line[: csv.field_size_limit()].replace("\0", "")], delimiter=sep), []
+            )
+            if {to_unicode_nfc(cell.strip()) for cell in cells}.issuperset(names):
+                return {"sep": sep, "skiprows": number}
+    return {}
+
+
+def find_empty_cells(frame: Any) -> Any:
+    """Return a DataFrame that is True for each cell that is missing, blank or an empty list."""
+
+    def is_blank(cell: Any) -> bool:
+        if isinstance(cell, str):
+            return not cell or cell.isspace()
+        return isinstance(cell, list | np.ndarray) and not len(cell)
+
+    empty = frame.isna()
+    for name in frame:
+        empty[name] |= np.array([is_blank(cell) for cell in frame[name].tolist()], bool)
+    return empty
+
+
+def refuse_empty_cells(path: Path, empty: Any, remedy: str = "fill it in") -> None:
+    """Raise a `DataError` for the first cell that `find_empty_cells` has found, if any."""
+    rows = empty.any(axis=1)
+    if rows.any():
+        row = rows.idxmax()
+        raise_for_row(path, row, f"{empty.loc[row].idxmax()} is empty; {remedy}")
+
+
+def raise_for_row(path: Path, row: int, problem: str) -> NoReturn:
+    """Raise a `DataError` that names a row. The header is not counted."""
+    raise DataError(f"{path}, row {row:,}: {problem}") from None
+
+
+def read_cells(config: TextTable, path: Path, column: Any) -> list[Any]:
+    """Return the texts of a column without empty cells, or the conversations of `data.messages`.
+
+    Raises:
+        DataError: A cell holds something else.
+    """
+    read = _read_conversation if column.name == config.messages else _read_text
+    cells = []
+    for row, cell in zip(column.index.tolist(), column.tolist(), strict=True):
+        try:
+            cells.append(read(cell))
+        except ValueError as error:
+            raise_for_row(path, row, f"{column.name} {error}")
+    return cells
+
+
+def _read_text(cell: Any) -> str:
+    if isinstance(cell, list | dict | bytes | np.ndarray):
+        raise ValueError(
+            "holds a list, an object or binary data, not a text. A column of conversations "
+            "belongs in data.messages"
+        )
+    text = str(cell)
+    try:
+        text.encode()
+    except UnicodeError:  # JSON can write half of an emoji, which no tokenizer takes.
+        raise ValueError("holds half a character, such as \\ud83d; remove it") from None
+    return text
+
+
+def _read_conversation(cell: Any) -> Conversation:
+    expected = 'needs a list of messages such as [{"role": "user", "content": "Hi"}, ...]'
+    try:
+        messages = json.loads(cell) if isinstance(cell, str) else _to_plain_data(cell)
+    except json.JSONDecodeError as error:
+        raise ValueError(f"is not JSON ({error.msg}); it {expected}") from None
+    if not isinstance(messages, list) or not messages:
+        raise ValueError(expected)
+    conversation = []
+    for number, message in enumerate(messages, 1):
+        if not isinstance(message, dict) or not isinstance(message.get("role"), str):
+            raise ValueError(f"has no role in message {number}; it {expected}")
+        # Parquet gives every message the keys of all messages.
+        message = {key: value for key, value in message.items() if value is not None}
+        content = message.get("content", "")
+        if isinstance(content, list):
+            if not all(isinstance(part, dict) and part.get("text") for part in content):
+                raise ValueError(f"has something other than text in message {number}")
+            content = "".join(str(part["text"]) for part in content)
+        message["content"] = _read_text(content)
+        needs_text = message["role"] in ("user", "assistant") and not message.get("tool_calls")
+        if needs_text and not message["content"].strip():
+            raise ValueError(f"has no content in message {number}; fill it in, or remove the row")
+        conversation.append(message)
+    return conversation
+
+
+def _to_plain_data(value: Any) -> Any:
+    """Convert the NumPy arrays in a cell of a Parquet file to lists."""
+    if isinstance(value, np.ndarray):
+        return [_to_plain_data(item) for item in value.tolist()]
+    if isinstance(value, dict):
+        return {key: _to_plain_data(item) for key, item in value.items() if item is not None}
+    return value

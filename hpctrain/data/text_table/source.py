@@ -1,0 +1,235 @@
+"""Loads a text table: rank 0 tokenizes it, and each node gets one copy of the tokens."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from hpctrain.data.config import TextTable
+from hpctrain.data.required_files import find_required_files
+from hpctrain.data.shared_memory import (
+    ArrayLoadPlan,
+    load_into_shared_memory,
+    run_on_local_rank_zero,
+)
+from hpctrain.data.sources.tokenizer import vocabulary_size
+from hpctrain.data.spec import DataSets, Spec
+from hpctrain.data.text_table.encoder import TextEncoder
+from hpctrain.data.text_table.rows import iter_frames
+from hpctrain.data.text_table.samples import TextSamples, TokenRows
+from hpctrain.data.text_table.targets import Split, split_table
+from hpctrain.data.text_table.text_format import TextFormat, prepare_tokenizer
+from hpctrain.data.text_table.token_cache import Arrays, compute_key, read_tokens, write_tokens
+from hpctrain.errors import ConfigError, DataError, warn_user
+from hpctrain.transport.communicator import Communicator
+
+_SPLITS = {"train": "training", "test": "validation"}
+_LOG_INTERVAL_S = 10.0
+
+
+@dataclass(frozen=True)
+class RunFiles:
+    """What a run folder holds of a text table. A dry run of a new configuration has none of it."""
+
+    tokens: Path | None = None
+    """The file of the tokens."""
+    may_write: bool = False
+    fields: Mapping[str, Any] | None = None
+    """The stored `TextFormat`, if the model has been trained already."""
+    pretrained: Path | None = None
+    """The folder with the saved tokenizer."""
+
+
+def load_text_table(
+    config: TextTable,
+    model_kind: str,
+    model_args: Mapping[str, Any],
+    comm: Communicator,
+    run: RunFiles,
+) -> DataSets:
+    """Load the training and validation rows into each node's shared memory. Collective.
+
+    Raises:
+        DataError: A file is missing or has a bad cell, or no targets are left.
+        ConfigError: A key does not fit the columns, or the model does not fit the job.
+        BackendError: A library is not installed.
+    """
+    if find_spec("transformers"):
+        # This takes seconds, which the other ranks would otherwise spend after rank 0's work.
+        import_module("transformers.modeling_utils")
+    arrays: Arrays = {}
+    tokenizer = None
+
+    def prepare() -> dict[str, Any]:
+        nonlocal tokenizer
+        files = find_required_files(config)
+        stored = TextFormat(**run.fields) if run.fields else None
+        tokenizer, form = prepare_tokenizer(config, model_kind, model_args, stored, run.pretrained)
+        key = compute_key(config, files, tokenizer, form) if run.tokens else ""
+        kept = read_tokens(run.tokens, key, config.classes) if run.tokens else None
+        source = _with_task_of_model(config, model_args)
+        tokens, facts = kept or tokenize_table(source, files, tokenizer, form)
+        if run.tokens and run.may_write and not kept:
+            write_tokens(run.tokens, key, tokens, facts)
+        arrays.update(tokens)
+        shapes = {name: (array.shape, array.dtype.str) for name, array in arrays.items()}
+        return facts | {"shapes": shapes, "form": asdict(form)}
+
+    facts = run_on_local_rank_zero(comm, prepare)
+    first_ranks = comm.cross()
+
+    def fill(shared: Arrays) -> dict[str, Any]:
+        for name, array in shared.items():
+            if comm.rank == 0:
+                array[:] = arrays.pop(name)
+            if array.size:
+                first_ranks.broadcast(array.reshape(-1).view(np.uint8), 0)
+        return {}
+
+    shared = load_into_shared_memory(comm.node(), lambda: ArrayLoadPlan(facts["shapes"], fill))
+    data = _build_datasets(config, shared.arrays, facts)
+    return replace(data, windows=shared.windows, tokenizer=tokenizer)
+
+
+def _with_task_of_model(config: TextTable, model_args: Mapping[str, Any]) -> TextTable:
+    """Let a `num_labels` or `problem_type` that the user has given decide what numbers mean."""
+    if config.task or config.classes or len(config.target_columns) != 1:
+        return config
+    if model_args.get("problem_type") == "regression" or model_args.get("num_labels") == 1:
+        return config.model_copy(update={"task": "regression"})
+    if model_args.keys() & {"problem_type", "num_labels"}:
+        return config.model_copy(update={"task": "classification"})
+    return config
+
+
+def tokenize_table(
+    config: TextTable, files: Mapping[str, Path], tokenizer: Any, form: TextFormat
+) -> tuple[Arrays, dict[str, Any]]:
+    """Return the arrays of both splits, and what was found in them as JSON data. Local.
+
+    Raises the errors of `load_text_table`.
+    """
+    splits, facts = split_table(config, files, form.model_classes)
+    encoded = _encode_splits(config, splits, TextEncoder(config, tokenizer, form))
+    arrays = {}
+    n_rows = n_cut = n_left_out = longest = 0
+    for key, split in splits.items():
+        parts, is_cut, has_targets = zip(*encoded.pop(key), strict=True)
+        rows = TokenRows.join(parts)
+        if not len(rows):
+            raise DataError(_describe_missing_targets(key, split, form, any(map(any, is_cut))))
+        if 0 < form.n_embeddings <= rows.tokens_T.max():
+            raise ConfigError(
+                f"the tokenizer gives the token {rows.tokens_T.max():,}, but the model has only "
+                f"{form.n_embeddings:,}; name the model's own tokenizer in data.tokenizer"
+            )
+        targets_N = split.targets_N[np.concatenate(has_targets)]
+        arrays |= {f"{key} {name}": array for name, array in vars(rows).items()}
+        arrays[f"{key} targets_N"] = targets_N
+        n_rows += len(split.rows_N)
+        n_cut += int(np.concatenate(is_cut).sum())
+        n_left_out += len(split.rows_N) - len(rows)
+        longest = max(longest, int(rows.lengths_N.max()))
+    facts.setdefault("n_outputs", form.n_embeddings or vocabulary_size(tokenizer))
+    return arrays, facts | {
+        "rows": n_rows,
+        "cut": n_cut,
+        "left_out": n_left_out,
+        "longest": longest,
+    }
+
+
+def _encode_splits(
+    config: TextTable, splits: Mapping[str, Split], encoder: TextEncoder
+) -> dict[str, list[tuple[TokenRows, np.ndarray, np.ndarray]]]:
+    """Return each split in parts: the rows with targets, and which rows were cut and have some."""
+    encoded: dict[str, list[Any]] = {key: [] for key in splits}
+    total = sum(len(split.rows_N) for split in splits.values())
+    done = 0
+    logged_s = time.monotonic()
+    for path in dict.fromkeys(split.path for split in splits.values()):
+        in_file = {key: split.rows_N for key, split in splits.items() if split.path == path}
+        for frame in iter_frames(path, config.options, config.text_columns):
+            if not len(frame):
+                continue
+            for key, rows_N in in_file.items():
+                first, end = np.searchsorted(rows_N, [frame.index[0], frame.index[-1] + 1])
+                if first == end:
+                    continue
+                rows, is_cut_N = encoder.encode(path, frame.loc[rows_N[first:end]])
+                has_targets_N = np.ones(len(rows), bool)
+                if not config.targets:
+                    has_targets_N = rows.count_marks() > 0
+                    rows = rows.take(np.flatnonzero(has_targets_N))
+                encoded[key].append((rows, is_cut_N, has_targets_N))
+                done += end - first
+            if time.monotonic() - logged_s > _LOG_INTERVAL_S:
+                logged_s = time.monotonic()
+                warn_user(f"tokenized {done:,} of {total:,} rows")
+    return encoded
+
+
+def _describe_missing_targets(key: str, split: Split, form: TextFormat, were_cut: bool) -> str:
+    problem = (
+        f"{split.path}: none of the {len(split.rows_N):,} {_SPLITS[key]} rows has targets left"
+    )
+    if were_cut:
+        return (
+            f"{problem}, because their prompts fill all {form.max_tokens:,} tokens; raise "
+            "data.max_tokens, or shorten the prompts"
+        )
+    return f'{problem}; only messages with the role "assistant" are learned'
+
+
+def _build_datasets(config: TextTable, arrays: Arrays, facts: dict[str, Any]) -> DataSets:
+    form = TextFormat(**facts["form"])
+    train, test = (
+        TextSamples(
+            TokenRows(*(arrays[f"{key} {name}"] for name in ("tokens_T", "marks_T", "starts_N"))),
+            arrays[f"{key} targets_N"],
+            form,
+        )
+        for key in _SPLITS
+    )
+    shape = (facts["longest"],)
+    spec = Spec(
+        facts["task"],
+        shape,
+        "int64",
+        facts["n_outputs"],
+        by_name=True,
+        pad_token_id=form.pad_token_id,
+    )
+    learned = ", ".join(config.target_columns) or config.answer or "the assistant's turns"
+    cut = f"{facts['cut']:,} of {facts['rows']:,} rows cut"
+    notes = [
+        f"{learned} from {' and '.join(config.input_columns)}",
+        f"{cut} to {form.max_tokens:,} tokens" if facts["cut"] else cut,
+        f"the longest has {facts['longest']:,} tokens",
+        *facts["notes"],
+    ]
+    warnings = []
+    if facts["left_out"]:
+        warnings.append(
+            f"{facts['left_out']:,} of {facts['rows']:,} rows are left out, because they have no "
+            f"answer within their first {form.max_tokens:,} tokens (data.max_tokens)"
+        )
+    return DataSets(
+        train,
+        test,
+        spec,
+        found={"classes": facts["classes"]} if facts["classes"] else {},
+        classes=facts["classes"],
+        input_columns=config.input_columns,
+        warnings=warnings,
+        columns="; ".join(filter(None, notes)),
+        hint=facts["hint"],
+        fields=facts["form"],
+    )
