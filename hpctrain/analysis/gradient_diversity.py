@@ -24,7 +24,7 @@ from hpctrain.research.noise.gradient_diversity import GradientDiversity, PerSam
 from hpctrain.research.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_model, load_data
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, load_data_and_model
 
 
 @dataclass(frozen=True)
@@ -98,9 +98,8 @@ def measure_gradient_diversity(
     set_thread_count(run.train.threads, comm)
     if ckpt and (folder := find_enclosing_run_folder(ckpt.path)):
         run = with_saved_class_labels(run, folder)
-    data = load_data(run, comm, ckpt.path if ckpt else None)
     rng = RngState(run.seed, comm.rank)
-    flat = build_model(run, data, device, rng, comm, None if ckpt is None else ckpt.path)
+    run, data, flat = load_data_and_model(run, device, rng, comm, ckpt.path if ckpt else None)
     if ckpt is not None:
         _load_weights(flat, ckpt)
     flat.module.eval()

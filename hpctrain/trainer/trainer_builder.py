@@ -32,7 +32,7 @@ from hpctrain.control.device_setup import (
 )
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
-from hpctrain.data.config import ArrayFiles
+from hpctrain.data.config import ArrayFiles, Source
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts, run_on_local_rank_zero
 from hpctrain.data.spec import DataSets
@@ -40,6 +40,7 @@ from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.hugging_face import set_class_names
+from hpctrain.models.image_preprocessing import find_image_preprocessing
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
 from hpctrain.models.training_modes import restore_modes
@@ -151,16 +152,11 @@ def build_or_resume_trainer(
         )
         set_thread_count(run.train.threads, comm)
         cores = find_cpu_affinity(comm)
-        data_config = (
-            run.data.with_default_workers(cores.n_dataloader_workers)
-            if device.type == "cuda"
-            else run.data
-        )
+        workers = cores.n_dataloader_workers if device.type == "cuda" else None
         resumed = run_manager.resume_checkpoint
         checkpoint = resumed.path if resumed else options.checkpoint
-        data = load_data(run.model_copy(update={"data": data_config}), comm, checkpoint)
         rng = RngState(run.seed, comm.rank)
-        flat = build_model(run, data, device, rng, comm, checkpoint)
+        run, data, flat = load_data_and_model(run, device, rng, comm, checkpoint, workers)
         ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
         trainer = Trainer(ctx)
         exchange = ctx.exchange
@@ -283,6 +279,37 @@ def _resume_from_checkpoint(trainer: Trainer, keeper: TensorKeeper | None) -> di
         trainer.evaluator.early_stopping.restore_from_files(folder, ctx.clock.step, ctx.comm)
         return trainer.state_dict()
     return state
+
+
+def load_data_and_model(
+    run: Run,
+    device: torch.device,
+    rng: RngState,
+    comm: Communicator,
+    checkpoint: Path | None,
+    default_workers: int | None = None,
+) -> tuple[Run, DataSets, FlatModel]:
+    """Load the data and build the model, as `load_data` and `build_model` do. Collective.
+
+    Without a `checkpoint`, a pretrained image model sets the preprocessing of the images, and the
+    returned configuration holds its values.
+    """
+
+    def load(source: Source) -> DataSets:
+        if default_workers is not None:
+            source = source.with_default_workers(default_workers)
+        return load_data(run.model_copy(update={"data": source}), comm, checkpoint)
+
+    data = load(run.data)
+    flat = build_model(run, data, device, rng, comm, checkpoint)
+    if checkpoint or not isinstance(run.model, CustomModel):
+        return run, data, flat
+    # Only the built model tells which files it came from, since a function may name them itself.
+    if keys := find_image_preprocessing(flat.module, run.model.args, run.data, data.spec, comm):
+        run = run.model_copy(update={"data": run.data.model_copy(update=keys)})
+        data.close()
+        data = load(run.data)
+    return run, data, flat
 
 
 def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> DataSets:
