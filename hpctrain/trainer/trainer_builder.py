@@ -32,7 +32,7 @@ from hpctrain.control.device_setup import (
 )
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
-from hpctrain.data.config import ArrayFiles, Source
+from hpctrain.data.config import ArrayFiles, Source, TextTable
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts, run_on_local_rank_zero
 from hpctrain.data.spec import DataSets
@@ -43,6 +43,7 @@ from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.image_preprocessing import find_image_preprocessing
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
+from hpctrain.models.text_models import fit_model_to_text_table
 from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
@@ -51,8 +52,10 @@ from hpctrain.params.module_state import saved_order
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.data_description import DATA_FILE, read_data_description
+from hpctrain.runs.hf_model_files import PRETRAINED_DIR
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
 from hpctrain.runs.lock.open_run import find_enclosing_run_folder, open_and_lock_run_folder
+from hpctrain.runs.run_folder import TOKENS_FILE
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
 from hpctrain.trainer.changed_data import check_resumed_data
@@ -156,7 +159,8 @@ def build_or_resume_trainer(
         resumed = run_manager.resume_checkpoint
         checkpoint = resumed.path if resumed else options.checkpoint
         rng = RngState(run.seed, comm.rank)
-        run, data, flat = load_data_and_model(run, device, rng, comm, checkpoint, workers)
+        folder = run_manager.claimed_run.folder.path if run_manager.claimed_run else None
+        run, data, flat = load_data_and_model(run, device, rng, comm, checkpoint, workers, folder)
         ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
         trainer = Trainer(ctx)
         exchange = ctx.exchange
@@ -288,6 +292,7 @@ def load_data_and_model(
     comm: Communicator,
     checkpoint: Path | None,
     default_workers: int | None = None,
+    folder: Path | None = None,
 ) -> tuple[Run, DataSets, FlatModel]:
     """Load the data and build the model, as `load_data` and `build_model` do. Collective.
 
@@ -298,7 +303,7 @@ def load_data_and_model(
     def load(source: Source) -> DataSets:
         if default_workers is not None:
             source = source.with_default_workers(default_workers)
-        return load_data(run.model_copy(update={"data": source}), comm, checkpoint)
+        return load_data(run.model_copy(update={"data": source}), comm, checkpoint, folder)
 
     data = load(run.data)
     flat = build_model(run, data, device, rng, comm, checkpoint)
@@ -312,16 +317,21 @@ def load_data_and_model(
     return run, data, flat
 
 
-def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> DataSets:
+def load_data(
+    run: Run, comm: Communicator, checkpoint: Path | None = None, folder: Path | None = None
+) -> DataSets:
     """Load the datasets once per node, from its local disk if `data.stage` is set. Collective.
 
-    With a `checkpoint`, array files are put in the order on which its model was trained.
+    With a `checkpoint`, array files are put in the order on which its model was trained, and
+    texts get its tokenizer. `folder` is the locked run folder, which keeps a text table's tokens.
 
     Raises:
         ConfigError: A key of [data] does not fit the files.
         DataError: Data are missing or damaged, or differ between nodes.
     """
     with warn_if_slow(f"reading the data: {run.data.format_dataset_summary()}"):
+        if isinstance(run.data, TextTable):
+            return _load_text_table(run.data, run.model, comm, checkpoint, folder)
         node = comm.node()
         source = (
             run.data if isinstance(run.model, CustomModel) else run.data.with_input_target_pairs()
@@ -333,6 +343,24 @@ def load_data(run: Run, comm: Communicator, checkpoint: Path | None = None) -> D
         data = load_datasets(inspect_files(source, comm), node, run.seed)
         check_equal_sample_counts(data, comm)
     return data
+
+
+def _load_text_table(
+    source: TextTable, model: Any, comm: Communicator, checkpoint: Path | None, locked: Path | None
+) -> DataSets:
+    from hpctrain.data.text_table.source import RunFiles, load_text_table
+
+    files = RunFiles()
+    if comm.rank == 0:  # The other ranks read no files.
+        trained = find_enclosing_run_folder(checkpoint) if checkpoint else None
+        folder = locked or trained
+        files = RunFiles(
+            tokens=folder / TOKENS_FILE if folder else None,
+            may_write=locked is not None,
+            fields=_read_trained_fields(checkpoint),
+            pretrained=trained / PRETRAINED_DIR if trained else None,
+        )
+    return load_text_table(source, model.kind, model.args, comm, files)
 
 
 def _read_trained_fields(checkpoint: Path | None) -> dict[str, Any]:
@@ -373,6 +401,7 @@ def build_model(
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
+        fit_model_to_text_table(module, data)
     names_warning = set_class_names(module, data.classes)
     if names_warning and not checkpoint and comm.rank == 0:
         warn_user(f"warning: {names_warning}")
@@ -394,4 +423,5 @@ def build_model(
 
 def _has_fixed_batch_shapes(run: Run) -> bool:
     """Return True if the run's batches have only a few different shapes. Local."""
-    return not (run.batch.adaptive or getattr(run.data, "collate", None))
+    is_padded = isinstance(run.data, TextTable) or getattr(run.data, "collate", None)
+    return not (run.batch.adaptive or is_padded)
