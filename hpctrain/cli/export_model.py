@@ -17,23 +17,22 @@ from hpctrain.errors import UsageError, WriteError
 
 def export(
     run: Checkpoint,
-    out: Annotated[
-        Path | None,
+    name: Annotated[
+        str | None,  # a Path would lose a final slash
         typer.Argument(
             metavar="FILE",
-            help="Output file. For a Hugging Face model you can instead name a folder, which "
-            "from_pretrained then loads. Default: model.safetensors in the run folder, or "
-            "model-best.safetensors with --best.",
+            help="Output file or folder. A folder gets model.safetensors, and for a Hugging Face "
+            "model what save_pretrained would write. Default: model.safetensors in the run "
+            "folder, or model-best.safetensors with --best.",
         ),
     ] = None,
     best: Best = False,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
-    from hpctrain.runs.adapter_files import export_adapter
     from hpctrain.runs.best_model import find_best_model
     from hpctrain.runs.checkpoint import atomic_io, manifest
-    from hpctrain.runs.hf_model_files import PRETRAINED_DIR, copy_hf_files, has_hf_config
-    from hpctrain.runs.model_export import MODEL_FILE, export_model
+    from hpctrain.runs.hf_model_files import has_hf_config, write_hf_folder
+    from hpctrain.runs.model_export import MODEL_FILE, export_model, read_model_for_export
     from hpctrain.runs.status_text import read_last_step
 
     if best:
@@ -45,23 +44,28 @@ def export(
         run_folder = source.parent.parent  # above checkpoints/
     pretrained = has_hf_config(run_folder)
     is_newest = not best and source != run  # the argument may be the checkpoint itself
-    is_named = out is not None
-    if out is None:
+    is_named = name is not None
+    names_folder = name is not None and _is_folder_name(name, pretrained=pretrained)
+    if name is None:
         # The export of another model must not replace that of the run's final model.
         step_file = f"model-{source.stem}.safetensors"
         out = run_folder / (MODEL_FILE if is_newest else step_file)
-    elif pretrained and out.suffix != ".safetensors":
-        out /= MODEL_FILE
+    else:
+        out = Path(name, MODEL_FILE) if names_folder else Path(name)
     as_folder = pretrained and out.name == MODEL_FILE
     _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=is_newest)
     if is_newest:
         source, step = _find_newest_model(run_folder, source, checkpoint.step)
     try:
         if as_folder:
-            copy_hf_files(run_folder, out.parent)
-        export_model(source, out)
-        if as_folder:
-            export_adapter(run_folder / PRETRAINED_DIR, out.parent)
+            # A file that the user names, and the run's own, are for `load_state_dict`.
+            keeps_state_dict = not names_folder or out.parent.resolve() == run_folder.resolve()
+            tensors = read_model_for_export(source)
+            write_hf_folder(run_folder, out.parent, tensors, keeps_state_dict=keeps_state_dict)
+        else:
+            if names_folder:
+                out.parent.mkdir(parents=True, exist_ok=True)
+            export_model(source, out)
     except OSError as error:
         raise WriteError(f"{out}: {atomic_io.format_os_error(error)}") from None
     when = "" if step is None else f" after step {step:,}"
@@ -78,6 +82,13 @@ def export(
     if pretrained:
         command = f"hpctrain export {quote(str(run))} FOLDER{' --best' if best else ''}"
         print_escaped(f"for from_pretrained, name a folder: {command}")
+
+
+def _is_folder_name(name: str, *, pretrained: bool) -> bool:
+    """Return True if the output is a folder; a Hugging Face model's is, unless named as a file."""
+    if name.endswith("/") or Path(name).is_dir():
+        return True
+    return pretrained and Path(name).suffix != ".safetensors"
 
 
 def _find_newest_model(run: Path, checkpoint: Path, step: int) -> tuple[Path, int]:
@@ -102,7 +113,7 @@ def _check_outputs(
     from hpctrain.cli.output_files import check_output_file
     from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
     from hpctrain.runs.checkpoint.manifest import MANIFEST_FILE
-    from hpctrain.runs.hf_model_files import PRETRAINED_DIR
+    from hpctrain.runs.hf_model_files import PRETRAINED_DIR, list_hf_files
 
     enclosing = out.resolve().parents[: 2 if as_folder else 1]
     if any((folder / MANIFEST_FILE).exists() for folder in enclosing):
@@ -116,6 +127,6 @@ def _check_outputs(
     if not as_folder or out.exists() or out.parent.resolve() == run.resolve():
         return
     check_output_file(out.with_name(ADAPTER_MODEL_FILE), lambda file: False, is_named=False)
-    for source in (run / PRETRAINED_DIR).rglob("*"):
-        target = out.parent / source.relative_to(run / PRETRAINED_DIR)
-        check_output_file(target, partial(filecmp.cmp, source), is_named=False)
+    for file in list_hf_files(run):
+        is_same = partial(filecmp.cmp, run / PRETRAINED_DIR / file)
+        check_output_file(out.parent / file, is_same, is_named=False)

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.hugging_face import is_hf_model, unwrap_peft
+from hpctrain.models.published_weights import from_published
 from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.state import strip_wrapper_prefixes
 
@@ -18,8 +20,8 @@ _MAX_LISTED_NAMES = 3
 def load_initial_weights(module: nn.Module, path: Path) -> str:
     """Copy the tensors of a weights file that match by name and shape into a module.
 
-    Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". No code from the file
-    is executed.
+    Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". A transformers model
+    also takes the tensors that `save_pretrained` writes. No code from the file is executed.
 
     Args:
         module: The model whose tensors are overwritten.
@@ -40,6 +42,14 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
         # DDP's prefix is removed, unless the model really has a submodule called "module".
         name_in_model = name if name in state else name.removeprefix("module.")
         saved[name_in_model] = value
+    if is_hf_model(module) and unwrap_peft(module) is module:
+        try:
+            saved = from_published(module, saved)
+        except (RuntimeError, ValueError) as error:  # fused tensors whose parts do not fit
+            raise ConfigError(
+                f'model.start = "{path}": its tensors cannot be converted for this model: {error}. '
+                "Give a whole file of the same architecture"
+            ) from error
     for name in saved.keys() & state.keys():
         if state[name].is_complex() and saved[name].shape == (*state[name].shape, 2):
             state[name] = torch.view_as_real(state[name])  # complex128 is exported as real pairs
@@ -64,6 +74,11 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     if surplus := [name for name in saved if name not in matched]:
         text += f"; not used: {_format_tensor_names(surplus)}"
     return text
+
+
+def has_adapter_weights(path: Path) -> bool:
+    """Return True if a weights file has the tensor names of a peft model."""
+    return any("base_model.model." in name for name in _read_weights_file(path))
 
 
 def _read_weights_file(path: Path) -> dict[str, Tensor]:

@@ -7,33 +7,52 @@ hub or its cache.
 from __future__ import annotations
 
 import copy
+import json
 import os
 import shutil
+from collections.abc import Iterable
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from hpctrain.data.config import ImageFolder, Source
-from hpctrain.data.sources.image_folder import make_hf_image_processor
-from hpctrain.data.sources.tokenizer import load_tokenizer
-from hpctrain.errors import UsageError, warn_user
-from hpctrain.migrations.run_files import lacks_image_classes
+import torch
+
+from hpctrain.errors import (
+    BackendError,
+    DataError,
+    HpctrainError,
+    UsageError,
+    WriteError,
+    warn_user,
+)
 from hpctrain.models.hugging_face import is_hf_model, package_of
+from hpctrain.models.published_weights import map_published_names, to_published
 from hpctrain.redaction import redact_given_secrets
 from hpctrain.runs.adapter_files import (
     ADAPTER_CONFIG_FILE,
     ADAPTER_NAMES_FILE,
+    export_adapter,
     has_adapter,
+    place_base_beside_adapter,
     save_adapter_config,
 )
 from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.runs.saved_model import SavedModel
 
 PRETRAINED_DIR = "pretrained"
 """The subfolder of the run folder that holds the Hugging Face files."""
+PUBLISHED_MODEL_FILE = "model.published.safetensors"
+"""The published tensors, where model.safetensors has other ones because `load_state_dict` needs
+them. config.json then directs `from_pretrained` to this file.
+"""
 _CONFIG_FILE = "config.json"
 _CONFIG_FILES = (_CONFIG_FILE, ADAPTER_CONFIG_FILE)
 """A folder has only one of these files. With both, transformers would load model.safetensors as the
-adapter's base model.
+adapter's base model. The exception is [lora], whose config.json names the file of the base.
 """
+_PUBLISHED_NAMES_FILE = "published_names.json"
+"""Holds the result of `map_published_names`."""
 
 
 def has_hf_config(run_folder: Path) -> bool:
@@ -41,37 +60,43 @@ def has_hf_config(run_folder: Path) -> bool:
     return any((run_folder / PRETRAINED_DIR / name).is_file() for name in _CONFIG_FILES)
 
 
-def save_hf_files(run_folder: Path, module: Any, data: Source, step: int) -> None:
+def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -> None:
     """Save a Hugging Face model's config and preprocessing; do nothing for other models.
 
     Args:
-        run_folder: The run folder to save them in.
-        module: The model.
-        data: The run's [data] section.
-        step: The step at which the run starts. A resumed run keeps the files that it has.
+        run_folder: The run folder to save them in. Those that it has are replaced.
+        module: The model, which may be sharded.
+        preprocessors: Its tokenizer or other objects with a method `save_pretrained`.
+
+    Raises:
+        WriteError: The files cannot be written.
     """
     if not has_adapter(module) and not is_hf_model(module):
         return
-    is_outdated = isinstance(data, ImageFolder) and lacks_image_classes(run_folder / PRETRAINED_DIR)
-    if step and has_hf_config(run_folder) and not is_outdated:
-        return
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
-        if has_adapter(module):
-            save_adapter_config(module, partial)
-        else:
-            _save_model_config(module, partial)
-        if tokenizer := getattr(data, "tokenizer", None):
-            load_tokenizer(tokenizer).save_pretrained(partial)
-        if isinstance(data, ImageFolder):
-            make_hf_image_processor(data).save_pretrained(partial)
+        try:
+            if has_adapter(module):
+                save_adapter_config(module, partial)
+            else:
+                _save_model_config(module, partial)
+        except (UsageError, TypeError, ValueError) as error:
+            # The model has no such form, but it trains. Without a config, nothing loads it wrongly.
+            warn_user(f"warning: the files for from_pretrained could not be saved: {error}")
+            return
+        for preprocessor in preprocessors:
+            preprocessor.save_pretrained(partial)
         for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
             file.write_text(redact_given_secrets(file.read_text("utf-8"), keep_words=True), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
+    except HpctrainError:
+        raise
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
-        reason = format_os_error(error)
-        warn_user(f"warning: the files for from_pretrained could not be saved: {reason}")
+        raise WriteError(
+            f"{run_folder / PRETRAINED_DIR}: the files for from_pretrained cannot be written: "
+            f"{format_os_error(error)}"
+        ) from error
     finally:
         shutil.rmtree(partial, ignore_errors=True)
 
@@ -82,20 +107,119 @@ def _save_model_config(module: Any, folder: Path) -> None:
     setattr(config, "dtype" if hasattr(config, "dtype") else "torch_dtype", module.dtype)
     if package_of(module) == "transformers":
         config.architectures = [type(module).__name__]
+    folder.mkdir(exist_ok=True)
+    if module._auto_class is not None:  # the model's code came with its weights
+        import_module("transformers.dynamic_module_utils").custom_object_save(
+            module, folder, config
+        )
     config.save_pretrained(folder)
     if generation_config := getattr(module, "generation_config", None):
-        generation_config.save_pretrained(folder)
+        # Its `save_pretrained` refuses settings that published models have and that load well.
+        generation_config.to_json_file(folder / "generation_config.json")
+    write_atomic(folder / _PUBLISHED_NAMES_FILE, json.dumps(map_published_names(module)).encode())
 
 
-def copy_hf_files(run_folder: Path, out: Path) -> None:
-    """Copy the run's Hugging Face config and preprocessing, if any, to an export folder.
+def list_hf_files(run_folder: Path) -> list[Path]:
+    """Return the files that an export copies, relative to `PRETRAINED_DIR`; the config is last."""
+    saved = run_folder / PRETRAINED_DIR
+    files = [
+        file.relative_to(saved)
+        for file in saved.rglob("*")
+        if file.is_file() and file.name not in (ADAPTER_NAMES_FILE, _PUBLISHED_NAMES_FILE)
+    ]
+    return sorted(files, key=lambda file: (str(file) in _CONFIG_FILES, file))
+
+
+def write_hf_folder(
+    run_folder: Path, out: Path, tensors: SavedModel, *, keeps_state_dict: bool, module: Any = None
+) -> None:
+    """Write a model and the run's Hugging Face files into a folder that `from_pretrained` loads.
+
+    Args:
+        run_folder: A run folder for which `has_hf_config` is True.
+        out: The folder to write, which may be the run folder.
+        tensors: The model's `state_dict()`.
+        keeps_state_dict: If True, model.safetensors holds `tensors` for `load_state_dict`, and
+            `PUBLISHED_MODEL_FILE` is added if the published tensors are not among them.
+        module: The model, if it exists in this process.
 
     Raises:
         UsageError: The folder has a config that belongs to something else.
-        OSError: a file cannot be written.
+        DataError: The tensors cannot be converted.
+        OSError: A file cannot be written.
     """
-    if not has_hf_config(run_folder):
-        return
+    saved = run_folder / PRETRAINED_DIR
+    _check_configs(run_folder, out)
+    contents = {name: (saved / name).read_bytes() for name in list_hf_files(run_folder)}
+    config = Path(_CONFIG_FILE)
+    adapter_config = Path(ADAPTER_CONFIG_FILE)
+    is_adapter = adapter_config in contents
+    published = tensors if is_adapter else _publish_tensors(saved, tensors, module)
+    is_converted = any(tensors.get(name) is not tensor for name, tensor in published.items())
+    out.mkdir(parents=True, exist_ok=True)
+    write_model_safetensors(tensors if keeps_state_dict else published, out / MODEL_FILE)
+    # Until the config is written again, a folder with a mix of old and new files does not load.
+    remove_hf_config(run_folder, out)
+    if keeps_state_dict and is_converted:
+        write_model_safetensors(published, out / PUBLISHED_MODEL_FILE)
+        entries = json.loads(contents[config]) | {"transformers_weights": PUBLISHED_MODEL_FILE}
+        contents[config] = f"{json.dumps(entries, indent=2)}\n".encode()
+    else:
+        (out / PUBLISHED_MODEL_FILE).unlink(missing_ok=True)
+    export_adapter(saved, out)
+    if is_adapter and config in contents:
+        contents[adapter_config] = place_base_beside_adapter(saved, out)
+    for name, content in contents.items():
+        (out / name).parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(out / name, content)
+
+
+def remove_hf_config(run_folder: Path, out: Path) -> None:
+    """Remove the run's config from a folder, so that `from_pretrained` refuses the folder."""
+    for name in _CONFIG_FILES:
+        if (run_folder / PRETRAINED_DIR / name).is_file():
+            (out / name).unlink(missing_ok=True)
+
+
+def _publish_tensors(saved: Path, tensors: SavedModel, module: Any) -> SavedModel:
+    """Return the tensors that `save_pretrained` would write; the same objects where it can."""
+    names_file = saved / _PUBLISHED_NAMES_FILE
+    sources = json.loads(names_file.read_bytes()) if names_file.is_file() else {}
+    converted = {}
+    if not sources or None in sources.values():
+        model = _build_empty_model(saved) if module is None else module
+        if model is not None:
+            converted = to_published(model, tensors)
+    if not sources:
+        return SavedModel(converted or tensors)  # transformers converts only its own classes
+    try:
+        return SavedModel({k: tensors[n] if n else converted[k] for k, n in sources.items()})
+    except KeyError as error:
+        raise DataError(
+            f"{saved.parent}: the tensor {error} cannot be made from the run's weights and "
+            f"{_CONFIG_FILE} with this version of transformers. Export to a file such as "
+            "weights.safetensors, load it into the model, and call its save_pretrained"
+        ) from None
+
+
+def _build_empty_model(saved: Path) -> Any:
+    """Build the saved config's model without weights; return None if transformers lacks it."""
+    try:
+        transformers = import_module("transformers")
+    except ImportError:
+        raise BackendError(
+            "converting this model's tensors needs transformers: pip install transformers"
+        ) from None
+    names = json.loads((saved / _CONFIG_FILE).read_bytes()).get("architectures")
+    architecture = getattr(transformers, names[0], None) if names else None
+    if architecture is None:
+        return None
+    with torch.device("meta"):
+        return architecture(architecture.config_class.from_pretrained(saved))
+
+
+def _check_configs(run_folder: Path, out: Path) -> None:
+    """Refuse an export folder with a config that belongs to something else."""
     for name in _CONFIG_FILES:
         is_foreign = (out / name).is_file() and not (run_folder / PRETRAINED_DIR / name).is_file()
         if is_foreign and out != run_folder:
@@ -109,10 +233,3 @@ def copy_hf_files(run_folder: Path, out: Path) -> None:
         raise UsageError(
             f"{config} is not a model's configuration and would be overwritten; name another folder"
         )
-    for file in sorted((run_folder / PRETRAINED_DIR).rglob("*")):
-        if file.is_file() and file.name != ADAPTER_NAMES_FILE:
-            target = out / file.relative_to(run_folder / PRETRAINED_DIR)
-            content = file.read_bytes()
-            if not target.is_file() or target.read_bytes() != content:
-                target.parent.mkdir(parents=True, exist_ok=True)
-                write_atomic(target, content)

@@ -37,6 +37,11 @@ def export_model(source: Path, out: Path) -> None:
         DataError: The checkpoint holds no model, or only one rank's part of it.
         OSError: The file cannot be written.
     """
+    write_model_safetensors(read_model_for_export(source), out)
+
+
+def read_model_for_export(source: Path) -> SavedModel:
+    """Return the model that `export_model` writes, with the same errors and warnings."""
     from hpctrain.runs.saved_model import SavedModel
 
     saved = SavedModel.read(source) if source.is_file() else read_model_tensors(source)
@@ -45,7 +50,7 @@ def export_model(source: Path, out: Path) -> None:
         warn_user(
             f"warning: {names} is left out of the file's keys: safetensors holds only tensors"
         )
-    write_model_safetensors(saved, out)
+    return saved
 
 
 def check_is_final(run: Path, checkpoint_step: int) -> None:
@@ -64,10 +69,12 @@ def check_is_final(run: Path, checkpoint_step: int) -> None:
 
 
 def read_model_tensors(checkpoint: Path) -> SavedModel:
-    """Return the model that `export_model` writes, with the same errors."""
+    """Return a checkpoint's model, with the errors of `export_model`."""
     import torch
 
+    from hpctrain.params.frozen_base import BASE_KEY
     from hpctrain.params.module_state import FSDP1_KEY, unpack_extra_state
+    from hpctrain.runs.base_copy import read_base_tensors
     from hpctrain.runs.checkpoint import restore
     from hpctrain.runs.saved_model import SavedModel
 
@@ -87,6 +94,8 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
         for name, placed in state.tensors.items()
         if not name.startswith(f"{EXTRA}.")
     }
+    if digest := state.counters.get(BASE_KEY):
+        tensors |= read_base_tensors(checkpoint.resolve().parents[1], str(digest))
     extra = unpack_extra_state(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
     for name, source in state.counters.items():

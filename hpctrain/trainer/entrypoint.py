@@ -10,6 +10,7 @@ from shlex import quote
 from typing import Any, TypeVar
 
 from hpctrain.config.loader import LoadedConfig, load_config, load_config_from_dict
+from hpctrain.data.config import ImageFolder
 from hpctrain.errors import (
     EXIT_COMPLETE,
     EXIT_STOPPED,
@@ -18,10 +19,17 @@ from hpctrain.errors import (
     WriteError,
     warn_user,
 )
-from hpctrain.runs.adapter_files import export_adapter
+from hpctrain.migrations.run_files import lacks_image_classes
 from hpctrain.runs.checkpoint.atomic_io import format_os_error
 from hpctrain.runs.experiment.arguments import find_own_arguments
-from hpctrain.runs.hf_model_files import PRETRAINED_DIR, copy_hf_files, has_hf_config, save_hf_files
+from hpctrain.runs.hf_model_files import (
+    PRETRAINED_DIR,
+    has_hf_config,
+    remove_hf_config,
+    save_hf_files,
+    write_hf_folder,
+)
+from hpctrain.runs.hf_preprocessors import iter_preprocessors
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
@@ -186,7 +194,7 @@ def run_training(
                 results=results,
             )
         if ctx.comm.rank == 0 and folder:
-            save_hf_files(folder, ctx.flat.module, ctx.config.data, clock.step)
+            _save_hf_files(ctx, folder)
         logger.load_totals_before_resume(clock)
         first_step = clock.step
         # This comes after loading, so the memory that only the loading needed has been returned.
@@ -249,19 +257,32 @@ def _start_mpi(*, has_time_limit: bool) -> ProcessGroupInfo:
     )
 
 
+def _save_hf_files(ctx: TrainingContext, folder: Path) -> None:
+    """Save the files of a Hugging Face model, unless a resumed run has them already. Local."""
+    source = ctx.config.data
+    is_outdated = isinstance(source, ImageFolder) and lacks_image_classes(folder / PRETRAINED_DIR)
+    if ctx.clock.step and has_hf_config(folder) and not is_outdated:
+        return
+    module = ctx.flat.module
+    model_args = getattr(ctx.config.model, "args", {})
+    save_hf_files(folder, module, iter_preprocessors(module, source, ctx.data, model_args))
+
+
 def _export_final_model(ctx: TrainingContext) -> None:
     """Write the replicas' average into a complete run's folder as model.safetensors. Collective."""
     folder = ctx.logger.folder
     ctx.send_watchdog_heartbeat("export")
     with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
-        tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else {}
-    if ctx.comm.rank != 0 or folder is None:
+        tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else None
+    if tensors is None or folder is None:
         return
     try:
-        # The run folder is also the folder of this export.
-        copy_hf_files(folder, folder)
-        write_model_safetensors(tensors, folder / MODEL_FILE)
-        export_adapter(folder / PRETRAINED_DIR, folder)
+        if has_hf_config(folder):
+            # If the writing fails, from_pretrained must not load the model of an earlier end.
+            remove_hf_config(folder, folder)
+            write_hf_folder(folder, folder, tensors, keeps_state_dict=True, module=ctx.flat.module)
+        else:
+            write_model_safetensors(tensors, folder / MODEL_FILE)
     except OSError as error:
         is_saved = ctx.run_manager.checkpointer.saved_step == ctx.clock.step
         later = "; `hpctrain export` does it later" if is_saved else ""

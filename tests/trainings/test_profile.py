@@ -19,7 +19,7 @@ README_FLOPS = 32 * (4 * 64 * 128 + 6 * 128 * 10)
 
 
 def final_weights(run):
-    export(run, run / "final.safetensors")
+    export(run, str(run / "final.safetensors"))
     return load_file(run / "final.safetensors")
 
 
