@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from hpctrain.builders.data import inspect_files, load_datasets
+from hpctrain.builders.lora import build_lora_model
 from hpctrain.builders.models import build_module
 from hpctrain.config.launch_description import describe_configured_launch
 from hpctrain.config.loader import LoadedConfig
@@ -49,6 +50,7 @@ from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.module_state import saved_order
+from hpctrain.runs.base_copy import save_base_copy
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.data_description import DATA_FILE, read_data_description
@@ -177,6 +179,8 @@ def build_or_resume_trainer(
         ctx.warnings += list_startup_warnings(ctx)
         if comm.rank == 0:
             log_run_start(trainer, loaded, world.facts(), cores, state)
+            if run_manager.claimed_run:
+                save_base_copy(run_manager.claimed_run.folder.path, flat.module)
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
@@ -393,15 +397,19 @@ def build_model(
     rng.seed_for_model_init()
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
-    if checkpoint:
+    start_summary = ""
+    if run.lora:
+        run_folder = checkpoint.resolve().parents[1] if checkpoint else None
+        module, start_summary = build_lora_model(run, data.spec, run_folder)
+    elif checkpoint:
         module = build_module(run.model, data.spec, is_new_run=False)
-        restore_modes(module, stored.get("evaluation", State()).counters)
     else:
         module = build_module(run.model, data.spec)
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
         fit_model_to_text_table(module, data)
+    restore_modes(module, stored.get("evaluation", State()).counters)
     names_warning = set_class_names(module, data.classes)
     if names_warning and not checkpoint and comm.rank == 0:
         warn_user(f"warning: {names_warning}")
@@ -410,7 +418,8 @@ def build_model(
     order = saved_order(stored.get("model", State()))
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
     if not checkpoint and run.model.start and comm.rank == 0:
-        warn_user(load_initial_weights(flat.module, Path(run.model.start).expanduser()))
+        start = Path(run.model.start).expanduser()
+        warn_user(start_summary if run.lora else load_initial_weights(flat.module, start))
     flat.broadcast(comm)
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)
