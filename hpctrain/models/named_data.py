@@ -14,8 +14,7 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from hpctrain.data.label_type_detection import unwrap_subset
-from hpctrain.data.loading.dict_dataset import DictToPairDataset
+from hpctrain.data.loading.dict_dataset import DictToPairDataset, find_class_names
 from hpctrain.data.loading.map_dataset import TorchDatasetAdapter
 from hpctrain.data.loading.named_items import (
     IGNORED_LABEL,
@@ -75,9 +74,8 @@ def pass_items_by_name(module: nn.Module, data: DataSets) -> None:
         data.train = replace(train, spec=data.spec, reader=reader)
         data.test = replace(test, spec=data.spec, reader=reader)
         _check_named_labels(model, data.train)
-    names = _find_class_names(train.dataset)
-    if len(names) == model.config.num_labels:
-        data.classes = names
+    names = [name for name in find_class_names(train.dataset) if isinstance(name, str)]
+    data.classes = names if len(names) == model.config.num_labels else ()
 
 
 def fit_config_to_data(module: nn.Module, spec: Spec) -> None:
@@ -155,8 +153,8 @@ def _classifies_samples(model: Any) -> bool:
 def _list_arguments(model: Any) -> frozenset[str]:
     """Return the arguments of `forward`, and those that its `**kwargs` may pass to a base class."""
     names: set[str] = set()
-    for base in type(model).__mro__:
-        parameters = inspect.signature(base.forward).parameters
+    for forward in filter(None, (vars(base).get("forward") for base in type(model).__mro__)):
+        parameters = inspect.signature(forward).parameters
         names |= parameters.keys()
         if not any(parameter.kind == parameter.VAR_KEYWORD for parameter in parameters.values()):
             break
@@ -242,17 +240,6 @@ def _find_common_length(arguments: ModelArguments, *splits: TorchDatasetAdapter)
                 yield len(arguments.select(split.dataset[row]).get("input_ids", ()))
 
     return max(read_lengths(None)) if len(set(read_lengths(_TRIAL_ITEMS))) > 1 else 0
-
-
-def _find_class_names(dataset: Any) -> list[str]:
-    """Return the names of a dataset's `classes`, or those of a Hugging Face `ClassLabel`."""
-    dataset = unwrap_subset(dataset)
-    features = getattr(dataset, "features", None)
-    if not isinstance(features, Mapping):
-        return [name for name in getattr(dataset, "classes", ()) if isinstance(name, str)]
-    feature = features.get("labels", features.get("label"))
-    of_token = getattr(feature, "feature", feature)
-    return list(getattr(of_token, "names", ()))
 
 
 def _are_copies(tokens_BT: Any, labels_BT: Any, shift: int = 0) -> bool:

@@ -43,6 +43,7 @@ from hpctrain.models.compile_and_recompute import compile_layers, enable_activat
 from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.image_preprocessing import find_image_preprocessing
 from hpctrain.models.loss import check_class_labels
+from hpctrain.models.named_data import describe_wrong_pairs, pass_items_by_name
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
 from hpctrain.models.text_models import fit_model_to_text_table
 from hpctrain.models.training_modes import restore_modes
@@ -410,6 +411,12 @@ def build_model(
         check_tokenizer_is_named(module, run.data, data.spec)
         fit_model_to_text_table(module, data)
     restore_modes(module, stored.get("evaluation", State()).counters)
+    pass_items_by_name(module, data)
+    if problem := describe_wrong_pairs(module, data):
+        if not checkpoint:
+            raise ConfigError(problem)
+        if comm.rank == 0:  # a run keeps the behavior with which it began
+            warn_user(f"warning: {problem}. This run is not corrected, so start a new one")
     names_warning = set_class_names(module, data.classes)
     if names_warning and not checkpoint and comm.rank == 0:
         warn_user(f"warning: {names_warning}")
@@ -424,9 +431,8 @@ def build_model(
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)
     if run.train.compile:
-        compile_layers(
-            flat.module, fixed_shapes=device.type == "cuda" and _has_fixed_batch_shapes(run)
-        )
+        has_fixed_shapes = _has_fixed_batch_shapes(run) and not data.spec.by_name
+        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and has_fixed_shapes)
     return flat
 
 

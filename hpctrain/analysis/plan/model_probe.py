@@ -18,6 +18,7 @@ from hpctrain.config.loader import LoadedConfig
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.models.loss import per_sample_loss
+from hpctrain.models.named_data import pass_items_by_name
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -53,6 +54,7 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
                 return
             with torch.device("meta"):
                 module = build_module(run.model, data.spec)
+            pass_items_by_name(module, data)
             size = sum(2 * p.numel() if p.is_complex() else p.numel() for p in module.parameters())
             inputs.offer("counted", parameters=size)
             if "step_s" not in inputs.values and (has_gpus or size > _MAX_TIMED_PARAMETERS):

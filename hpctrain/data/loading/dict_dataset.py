@@ -56,6 +56,9 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
             )
         self._inputs = inputs
         self._targets = targets
+        self.source = dataset
+        """The dataset with all its fields."""
+        self.unused_fields = first.keys() - names
         self.field_names = {"inputs": inputs, "targets": targets}
         """The values of `data.inputs` and `data.targets`, as configured or inferred."""
         hf_format = getattr(dataset, "format", None)
@@ -104,6 +107,21 @@ class DictToPairDataset(Dataset[tuple[Any, Any]]):
         if isinstance(inputs, dict):
             return {name: _scale_uint8_image(value) for name, value in inputs.items()}, targets
         return _scale_uint8_image(inputs), targets
+
+
+def find_class_names(dataset: Any) -> list[Any]:
+    """Return a dataset's `classes`, or the names of a Hugging Face `ClassLabel`, or []."""
+    dataset = unwrap_subset(dataset)
+    if hasattr(dataset, "classes"):
+        return list(dataset.classes)
+    if isinstance(dataset, DictToPairDataset):
+        return list(getattr(unwrap_subset(dataset.source), "classes", ()))
+    features = getattr(dataset, "features", None)
+    if not isinstance(features, Mapping):
+        return []
+    feature = features.get("labels", features.get("label"))
+    of_token = getattr(feature, "feature", feature)
+    return list(getattr(of_token, "names", ()))
 
 
 def infer_input_label_fields(dataset: Any) -> tuple[str, str]:

@@ -15,6 +15,7 @@ from torch.utils.data import Dataset, default_collate
 from hpctrain.data.arrays.dataset import OnDiskArrayDataset
 from hpctrain.data.label_type_detection import get_dataset_targets, to_class_indices, unwrap_subset
 from hpctrain.data.loading.collate_generators import SeededCollate
+from hpctrain.data.loading.named_items import ModelArguments
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch, iter_leaves, map_tensors
 from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
 from hpctrain.data.loading.validation_split import MAX_LISTED_ROWS, Rows
@@ -36,6 +37,8 @@ class BatchCollator:
     """
     seed: int = 0
     """The run's seed, from which the collate function's own generators are seeded."""
+    arguments: ModelArguments | None = None
+    """What a Hugging Face model takes, if it gets the items' fields by name."""
     lock: Lock = field(default_factory=Lock)
     """Serializes reads by evaluation and the prefetch thread: a dataset may keep a file position.
     """
@@ -72,6 +75,8 @@ class BatchCollator:
                     f'data.kind = "{self.kind}": {culprit} cannot be read: {error}. Put another '
                     "one in its place: a resumed run needs the same number of items"
                 ) from error
+        if self.arguments and not self.collate:
+            return self._name_batch(self.arguments.pad(items, rows), rows)
         if items and not self.collate and _has_pil_image(items[0]):
             items = [(_pil_to_tensor(image), target) for image, target in items]
         key = f"{self.seed} {epoch} {rows}" if self.collate else ""
@@ -83,6 +88,8 @@ class BatchCollator:
                 "items must hold numbers, arrays or tensors of one shape, or data.collate must "
                 "name a function that makes a batch of them"
             ) from error
+        if self.arguments:
+            return self._name_batch(batch, rows)
         size = len(rows)
         is_pair = isinstance(batch, list | tuple) and len(batch) == 2
         if self.collate and (self.is_opaque or _find_unstacked_leaf(batch, size) is not None):
@@ -97,6 +104,11 @@ class BatchCollator:
         if is_pair:
             return _cast_batch(batch[0], size), _cast_batch(batch[1], size)
         return _cast_batch(batch, size), NestedBatch(None, size)
+
+    def _name_batch(self, batch: Any, rows: Sequence[int]) -> tuple[BatchData, BatchData]:
+        assert self.arguments is not None
+        size = len(rows)
+        return OpaqueBatch(self.arguments.finish(batch, rows), size), NestedBatch(None, size)
 
     def _check_stacked(self, batch: Any, size: int) -> None:
         """Raise DataError unless the batch consists of tensors with one row for each sample."""
@@ -150,7 +162,9 @@ class TorchDatasetAdapter:
             inputs, targets = self.reader.read_batch(self.dataset, rows, epoch)
         else:
             split_index = 1 if self.name == "validation" else 0
-            inputs, targets = self.workers.read_batch(split_index, rows, epoch)
+            # The workers were started before the model was built, and do not know its arguments.
+            request = split_index, self.reader.arguments
+            inputs, targets = self.workers.read_batch(request, rows, epoch)
         if spec.task == "own":
             return inputs, targets
         prefix = f'data.kind = "{self.reader.kind}"'

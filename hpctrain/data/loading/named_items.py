@@ -92,7 +92,7 @@ class ModelArguments:
         dtype = next((v.dtype for v in values if v.is_floating_point()), values[0].dtype)
         stacked = torch.full((len(values), *shape), padding, dtype=dtype)
         for row, value in enumerate(values):
-            stacked[(row, *map(slice, value.shape))] = value
+            stacked[row][tuple(map(slice, value.shape))] = value
         return stacked
 
     def _convert_labels(self, labels: Tensor, rows: Sequence[int]) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -19,6 +19,7 @@ from hpctrain.data.loading.collate_generators import SeededCollate
 from hpctrain.data.loading.dict_dataset import (
     DictToPairDataset,
     FieldNames,
+    find_class_names,
     infer_input_label_fields,
 )
 from hpctrain.data.loading.map_dataset import (
@@ -26,6 +27,7 @@ from hpctrain.data.loading.map_dataset import (
     TorchDatasetAdapter,
     describe_non_pair_items,
 )
+from hpctrain.data.loading.named_items import has_named_fields
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.loading.opaque_batch import OPAQUE_FORM, OpaqueBatch
 from hpctrain.data.loading.per_sample_seeding import record_generator_seeds, temporary_seed
@@ -65,10 +67,12 @@ def load_custom_dataset(config: CustomData, node: Communicator, seed: int) -> Da
     with temporary_seed(_FACTORY_SEED):
         with record_generator_seeds() as seeds:
             train, test = factory()
-        spec, hint = infer_spec(config, train)
+        first_batch = _read_first_batch(config, train)
+        spec, hint = infer_spec(config, train, first_batch)
     rows = split_rows(config, train, test)
     data = wrap_datasets(config, factory, train, test, rows, spec, hint, seed)
-    return replace(data, is_unseeded=any(given is None for given in seeds))
+    is_unseeded = any(given is None for given in seeds)
+    return replace(data, is_unseeded=is_unseeded, first_batch=first_batch)
 
 
 def wrap_datasets(
@@ -105,7 +109,7 @@ def wrap_datasets(
     chosen = ""
     if fields and "inputs" not in config.model_fields_set:
         chosen = f"{fields['targets']} from {fields['inputs']}"
-    names = getattr(unwrap_subset(train), "classes", ())
+    names = find_class_names(train)
     named = len(names) == spec.n_outputs and all(isinstance(name, str) for name in names)
     hints = (chosen, hint, SAME_SPLIT_HINT if test is train else "")
     return DataSets(
@@ -115,21 +119,36 @@ def wrap_datasets(
         windows=[workers] if workers else [],
         processes=config.workers,
         found=fields,
-        classes=list(names) if named else (),
+        classes=names if named else (),
         hint="; ".join(filter(None, hints)),
     )
 
 
-def infer_spec(config: ItemSource, dataset: Any) -> tuple[Spec, str]:
+def _read_first_batch(config: ItemSource, dataset: Any) -> tuple[BatchData, BatchData]:
+    """Return a dataset's first item as a batch, which is empty if only the model can tell how."""
+    if len(dataset) == 0:
+        raise DataError(f'data.kind = "{config.kind}": the training set is empty')
+    try:
+        return _make_batch_collator(config.kind, config.collate).read_batch(dataset, [0])
+    except DataError as error:
+        may_go_by_name = not (config.is_for_built_in_model or config.collate)
+        is_unreadable = isinstance(error.__cause__, OSError)
+        if is_unreadable or not (may_go_by_name and has_named_fields(dataset[0])):
+            raise
+    # A Hugging Face model skips fields such as the raw text. Any other gets this error later.
+    return NestedBatch({}, 1), NestedBatch(None, 1)
+
+
+def infer_spec(
+    config: ItemSource, dataset: Any, first_batch: tuple[BatchData, BatchData] | None = None
+) -> tuple[Spec, str]:
     """Infer a dataset's task, input shape and number of classes from its first item and config.
 
     Returns:
         The `Spec`, and the `DataSets.hint`.
     """
-    if len(dataset) == 0:
-        raise DataError(f'data.kind = "{config.kind}": the training set is empty')
+    inputs, targets = first_batch or _read_first_batch(config, dataset)
     reader = _make_batch_collator(config.kind, config.collate)
-    inputs, targets = reader.read_batch(dataset, [0])
     task = config.task
     if isinstance(inputs, NestedBatch) or isinstance(targets, NestedBatch) or targets.is_complex():
         task = task or "own"
@@ -358,4 +377,9 @@ def _make_worker_reader(
         train, test = make()
     splits = (train, train if test is None else test)
     reader = _make_batch_collator(kind, collate, is_opaque, seed)
-    return lambda split, rows, epoch: reader.read_batch(splits[split], rows, epoch)
+
+    def read(request: Any, rows: Sequence[int], epoch: int) -> tuple[BatchData, BatchData]:
+        split, arguments = request
+        return replace(reader, arguments=arguments).read_batch(splits[split], rows, epoch)
+
+    return read
