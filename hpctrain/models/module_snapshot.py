@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from hpctrain.data.generators import is_rng
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.params import stateful_objects
 
@@ -127,7 +128,7 @@ class _Snapshot:
             self.restorers.append(partial(tensor.detach().copy_, values))
 
     def _add_generator(self, value: Any) -> None:
-        if stateful_objects.is_rng(value):
+        if is_rng(value):
             self.generators.append(value)
             state = stateful_objects.get_object_state(value)
             self.restorers.append(partial(stateful_objects.restore_object_state, value, state))

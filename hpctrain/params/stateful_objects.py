@@ -15,14 +15,6 @@ import numpy as np
 import torch
 from torch import distributed as dist
 
-RNG_KINDS: dict[str, type] = {
-    "torch": torch.Generator,
-    "python": random.Random,
-    "numpy": np.random.Generator,
-    "numpy legacy": np.random.RandomState,
-}
-"""The classes of random generators, by the names that checkpoints store."""
-RNG_TYPES = tuple(RNG_KINDS.values())
 _SETTING_TYPES = (torch.dtype, torch.device, torch.qscheme)
 _DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
 
@@ -98,11 +90,6 @@ def restore_object_state(value: Any, state: Any) -> Any:
         for name, attribute in state.items():
             object.__setattr__(value, name, attribute)  # also works on a frozen dataclass
     return value
-
-
-def is_rng(value: Any) -> bool:
-    """Return True for a random generator of torch, NumPy or Python that has a state."""
-    return isinstance(value, RNG_TYPES) and not isinstance(value, random.SystemRandom)
 
 
 def rng_state_bytes(rng: Any) -> bytes:

@@ -23,7 +23,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from hpctrain import torch_compat
-from hpctrain.params.stateful_objects import is_rng, rng_state_bytes
+from hpctrain.data.generators import is_rng
+from hpctrain.params.stateful_objects import rng_state_bytes
 from hpctrain.verify.training_trace import is_user_file
 
 OwnerKind = Literal["object", "generator", "hook", "attribute", "variable", "data"]

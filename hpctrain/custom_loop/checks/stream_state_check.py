@@ -13,7 +13,8 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from hpctrain.custom_loop.core.guard import never_raises
-from hpctrain.params.stateful_objects import is_rng, rng_state_bytes
+from hpctrain.data.generators import is_rng
+from hpctrain.params.stateful_objects import rng_state_bytes
 
 _COMPARED_ITEMS = 64
 """The number of a list's leading items that show whether it was reordered."""

@@ -8,5 +8,6 @@
   `sampler_state.py` replays its sampler.
 
 `wrappers.py` finds the loader in a wrapper. `lookahead.py` repeats the batches that a wrapper has
-fetched ahead, and `delivery_probe.py` measures how many these are.
+fetched ahead, and `delivery_probe.py` measures how many these are. `collate_state.py` saves the
+generators of a collate function.
 """

@@ -18,6 +18,7 @@ from typing import Any
 
 import torch
 
+from hpctrain.custom_loop.loader.collate_state import CollateState
 from hpctrain.custom_loop.loader.fingerprint import LoaderChangeDetector
 from hpctrain.custom_loop.loader.lookahead import Lookahead
 from hpctrain.custom_loop.loader.set_epoch_tracking import SamplerEpochTracker
@@ -108,6 +109,7 @@ class PositionTrackingLoader(ABC):
         length = self._wrapped_loader_length()
         self._fingerprint = LoaderChangeDetector(loader, length, ranks, self.warn_by_name)
         self._epochs = SamplerEpochTracker(loader, self.warn_by_name)
+        self._collate = CollateState(loader, self.warn_by_name)
 
     @property
     @abstractmethod
@@ -179,6 +181,11 @@ class PositionTrackingLoader(ABC):
     def is_iterating(self) -> bool:
         """True while a training loop is in the middle of a pass over the loader."""
         return self._active_reader is not None
+
+    @property
+    def has_random_states(self) -> bool:
+        """True if `state_dict` holds the states of generators, which may differ between ranks."""
+        return bool(self.lookahead.states_to_repeat(in_use=0) or self._collate.has_generators)
 
     def begin_iteration(self) -> None:
         """Count passes anew, because a loop over `epochs` or `steps` has moved on."""
@@ -277,6 +284,7 @@ class PositionTrackingLoader(ABC):
             self._epochs.on_epoch_start(endless=self._endless)
         self._is_resuming = False
         self._resumed_batch = self.batch
+        self._collate.begin_pass()
         reader = self._active_reader = object()
         try:
             yield from self._iter_and_count_batches()
@@ -395,6 +403,7 @@ class PositionTrackingLoader(ABC):
         self._counts_in_iteration = True
         self._pass_start = None
         self._fingerprint.reset_sample_order()
+        self._collate.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint."""
@@ -402,10 +411,11 @@ class PositionTrackingLoader(ABC):
         in_use = 1 if self._batch_in_use else 0
         untrained = (in_use + held) * self._batches_per_step
         is_inside_pass = self.is_iterating or self._is_resuming
+        taken = max(self._consumed - untrained, 0)  # batches trained on in this pass
         state = {
             "passes": self.num_passes,
             "done": self.passes_in_iteration,  # passes of the current `epochs` or `steps` iteration
-            "taken": max(self._consumed - untrained, 0),  # batches trained on in this pass
+            "taken": taken,
             "looks": self._peek_ranges,  # stored keys call a peek a "look"
             "batches": self.batches,
             "samples": self.samples,
@@ -417,7 +427,7 @@ class PositionTrackingLoader(ABC):
             state["ahead"] = ahead
         if self._peek_size > 1:
             state["look size"] = self._peek_size
-        return state
+        return state | self._collate.checkpoint_entries(taken // self._batches_per_step)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch."""
@@ -447,3 +457,4 @@ class PositionTrackingLoader(ABC):
             self._consumed = self._fingerprint.batches_to_skip_on_resume(saved, self._consumed)
             if saved["ranks"] == self._fingerprint.ranks:  # each rank has its own random states
                 self.lookahead.repeat(state.get("ahead", []))
+                self._collate.load(state, self.batch)

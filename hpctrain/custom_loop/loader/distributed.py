@@ -17,6 +17,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from threading import get_ident
 from types import FrameType
@@ -197,6 +198,8 @@ class DistributedLoader(PositionTrackingLoader):
         is_tracked = training and self.is_iterating and start == self._consumed
         if self._overrides_iter:
             requests = list(requests)  # broadcast now: the loader may fetch in another thread
+        watch = partial(self._collate.watch, first=self.batch, start=self.batch)
+        self._rank_sampler.watch = watch if is_tracked else iter
         self._rank_sampler.batches = requests
         self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
         for batch in per_rank_loader.iter_with_signal_safe_workers(self._loader):
@@ -247,6 +250,8 @@ class DistributedLoader(PositionTrackingLoader):
         self._seed = state["seed"]
         self._pass_start = state["sampler"]
         self._adapt_to_changed_sizes(state)
+        if state.get("fingerprint", {}).get("ranks") != self._comm.size:
+            self._collate.branch_off(state, self._comm.rank)
 
     def _iter_local_indices(
         self, consumed: int, training: bool, infos: deque[_BatchInfo]

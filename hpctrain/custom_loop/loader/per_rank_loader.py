@@ -7,15 +7,22 @@ A copy keeps the loader's class. That matters because subclasses may override `_
 from __future__ import annotations
 
 import copy
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from threading import get_ident
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, Dataset, StackDataset, Subset, TensorDataset
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    StackDataset,
+    Subset,
+    TensorDataset,
+    get_worker_info,
+)
 
 from hpctrain import torch_compat
-from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.data.loading.per_sample_seeding import WorkerCollate, temporary_seed
 from hpctrain.data.loading.worker_signals import IgnoreStopSignals, shield_workers_from_signals
 
 _END = object()
@@ -27,6 +34,8 @@ class RankBatchSampler:
     """Batch sampler that yields the index batches assigned to this rank, set anew for each pass."""
 
     batches: Iterable[Any] = ()
+    watch: Callable[[Iterable[Any]], Iterator[Any]] = iter
+    """Passes the batches on as the loader requests them."""
     allowed_thread: int | None = None
     """The only thread that may iterate if there are no worker processes; otherwise None."""
     wrong_thread = False
@@ -35,7 +44,7 @@ class RankBatchSampler:
     def __iter__(self) -> Iterator[Any]:
         self.wrong_thread = self.allowed_thread not in (None, get_ident())
         if not self.wrong_thread:
-            yield from self.batches
+            yield from self.watch(self.batches)
 
 
 def iter_with_signal_safe_workers(loader: DataLoader[Any]) -> Iterator[Any]:
@@ -73,6 +82,8 @@ def make_per_rank_dataloader(
         "in_order": True,  # batches are matched to their counts by position
         torch_compat.PERSISTENT_ITERATOR: None,
     }
+    if loader.num_workers:
+        overrides["collate_fn"] = WorkerCollate(loader.collate_fn)
     clone.__dict__.update(overrides)  # DataLoader refuses to be changed by assignment
     return clone
 
@@ -101,10 +112,12 @@ class _SeededDataset(Dataset[Any]):
 
     def __getitems__(self, requests: Sequence[tuple[Any, int]]) -> Any:
         """Load the samples of a batch of (index, seed) pairs."""
+        _, first_seed = requests[0]
+        if get_worker_info():
+            WorkerCollate.next_key = str(first_seed)
         if not self._may_use_rng:
             return self._load_samples([index for index, _ in requests])
         if self._loads_batches:
-            _, first_seed = requests[0]
             with temporary_seed(first_seed):
                 return self._load_samples([index for index, _ in requests])
         samples = []

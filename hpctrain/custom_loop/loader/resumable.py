@@ -23,6 +23,7 @@ from hpctrain.custom_loop.loader.sampler_state import (
     SamplerAttributeState,
 )
 from hpctrain.custom_loop.model.rng import LoopRngState
+from hpctrain.data.loading.per_sample_seeding import WorkerCollate
 from hpctrain.data.loading.worker_signals import start_shielded_workers
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.errors import warn_user
@@ -167,15 +168,17 @@ class ResumableLoader(PositionTrackingLoader):
             self._pass_start = self._capture_epoch_start_state()
         replayed = start if self._must_replay else 0
         self._recreates_iterator = self._source.persistent_workers and self.num_passes > 0
+        check = self._fingerprint.verify_sample_order if self._saved_state is None else iter
         sampler_pass = ResumableSamplerIterator(
             self._pass_start[_TRANSFORM_SEED_KEY],
             self._pass_start[_ORDER_SEED_KEY],
             start,
+            epoch=self.num_passes,
             skip_consumed=not replayed and self._saved_state is None,
             has_workers=self._source.num_workers > 0,
             seed_in_process=self._overrides_iter or self._is_stream,
             lazy=self._recreates_iterator,
-            check=self._fingerprint.verify_sample_order if self._saved_state is None else iter,
+            check=lambda batches: self._collate.watch(check(batches), 0, start),
         )
         if self._saved_state is not None:
             if not resuming:
@@ -247,6 +250,9 @@ class ResumableLoader(PositionTrackingLoader):
         """
         source = self._source
         generator = source.generator
+        collate = source.collate_fn
+        if source.num_workers:
+            source.collate_fn = WorkerCollate(collate)
         if self._recreates_iterator:
             # Use a temporary generator, so that the iterator draws no seed from the loop's RNG.
             source.generator = torch.Generator()
@@ -255,6 +261,7 @@ class ResumableLoader(PositionTrackingLoader):
             return start_shielded_workers(start, source)
         finally:
             source.generator = generator
+            source.collate_fn = collate
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's position in the data and its sampler's state, for a checkpoint.
@@ -313,6 +320,7 @@ class ResumableLoader(PositionTrackingLoader):
         # Accelerate nests its samplers differently on one rank, and sets their epoch itself.
         scalars = {key: value for key, value in scalars.items() if self._attributes.has_owner(key)}
         self._attributes.restore_attributes(scalars)
+        self._collate.branch_off(state, self._rank)
         before = state["length"]
         now = self.length
         if self._stateful:

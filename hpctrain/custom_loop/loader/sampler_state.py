@@ -22,16 +22,12 @@ from torch.utils.data import DataLoader, Sampler
 
 from hpctrain.custom_loop.core.collectives import hash_tensors
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
+from hpctrain.data.generators import RNG_KINDS, is_rng
 from hpctrain.data.loading.per_sample_seeding import WorkerSeedingIndex, temporary_seed
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.params.state_serialization import serialize
-from hpctrain.params.stateful_objects import (
-    RNG_KINDS,
-    get_object_state,
-    is_rng,
-    restore_object_state,
-)
+from hpctrain.params.stateful_objects import get_object_state, restore_object_state
 
 _UNSUPPORTED = object()
 _DATASET_ATTRS = frozenset({"dataset", "data_source"})
@@ -72,10 +68,8 @@ class SamplerAttributeState:
         for key, value in (changed | to_reset).items():
             path, _, name = key.rpartition(".")
             owner = self._owners[path]
-            if isinstance(value, dict):  # `_copy_attribute` saves a generator as {kind: state}
-                ((kind, state),) = value.items()
-                rng = getattr(owner, name, None) or _create_rng(kind, state)
-                value = restore_object_state(rng, state)
+            if isinstance(value, dict):  # `copy_attribute` saves a generator as {kind: state}
+                value = restore_generator(getattr(owner, name, None), value)
             setattr(owner, name, value)
 
     def has_owner(self, key: str) -> bool:
@@ -100,7 +94,7 @@ class SamplerAttributeState:
             for name, attribute in vars(owner).items():
                 if name in _DATASET_ATTRS:
                     continue
-                value = _copy_attribute(attribute)
+                value = copy_attribute(attribute)
                 if value is not _UNSUPPORTED:
                     key = f"{path}.{name}"
                     try:
@@ -111,7 +105,7 @@ class SamplerAttributeState:
         return snapshot
 
 
-def _copy_attribute(value: Any) -> Any:
+def copy_attribute(value: Any) -> Any:
     """Return a savable copy of an attribute, or `_UNSUPPORTED`. An RNG gives {kind: state}."""
     if is_rng(value):
         kind = next(kind for kind, cls in RNG_KINDS.items() if isinstance(value, cls))
@@ -123,12 +117,12 @@ def _copy_attribute(value: Any) -> Any:
     return value if isinstance(value, (type(None), bool, int, float, str)) else _UNSUPPORTED
 
 
-def _create_rng(kind: str, state: Any) -> Any:
-    """Return a new random generator that can load a state from `_copy_attribute`."""
-    if kind == "numpy":
-        bit_generator_class = getattr(np.random, state["bit_generator"])
-        return np.random.Generator(bit_generator_class())
-    return RNG_KINDS[kind]()
+def restore_generator(rng: Any, saved: dict[str, Any]) -> Any:
+    """Load a result of `copy_attribute` into a generator, or into a new one if `rng` is None."""
+    ((kind, state),) = saved.items()
+    if rng is None and kind == "numpy":
+        rng = np.random.Generator(getattr(np.random, state["bit_generator"])())
+    return restore_object_state(rng or RNG_KINDS[kind](), state)
 
 
 _SEED_BLOCK_SIZE = 1024
@@ -149,6 +143,7 @@ class ResumableSamplerIterator(Iterator[Any]):
         seed: The epoch's seed, from which the seeds of its batches are derived.
         order_seed: The seed for user-defined samplers; equal on ranks that draw the same order.
         consumed: The number of batches that were consumed before a resume.
+        epoch: The number of completed passes.
         skip_consumed: Start after the consumed batches; otherwise they are requested again.
         has_workers: Worker processes load the batches, and are seeded for each one.
         seed_in_process: Also seed the batches that this process loads itself.
@@ -163,6 +158,7 @@ class ResumableSamplerIterator(Iterator[Any]):
         order_seed: int,
         consumed: int,
         *,
+        epoch: int,
         skip_consumed: bool,
         has_workers: bool,
         seed_in_process: bool,
@@ -172,6 +168,7 @@ class ResumableSamplerIterator(Iterator[Any]):
         self._seed = seed
         self._order_seed = order_seed
         self._consumed = consumed
+        self._epoch = epoch
         self._start = consumed if skip_consumed else 0
         self.num_requested = 0
         """Batches requested in this epoch, including those before a resume."""
@@ -211,7 +208,7 @@ class ResumableSamplerIterator(Iterator[Any]):
             fingerprint = self.num_requested, samples[:FINGERPRINT_INDICES]
             self._in_flight.append((len(samples), fingerprint))
         if self._has_workers:
-            return WorkerSeedingIndex(seed, index)
+            return WorkerSeedingIndex(seed, index, self._epoch)
         # Seeding from another thread would disturb the loop's RNG.
         if self._seed_in_process and get_ident() == self._thread:
             self.restore_rng.enter_context(temporary_seed(seed))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 import json
 import random
 from argparse import Namespace
@@ -12,9 +11,9 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any
 
-import numpy as np
 import torch
 
+from hpctrain.data.generators import is_rng, seed_generator
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS
 from hpctrain.params import stateful_objects
 
@@ -44,7 +43,7 @@ def find_generators(objects: Mapping[str, Any], gpu: torch.device | None) -> dic
 
 def _search(path: str, value: Any, levels: int) -> Iterator[tuple[str, Any]]:
     """Yield the generators in a value and in its containers, with their paths."""
-    if stateful_objects.is_rng(value):
+    if is_rng(value):
         yield path, value
     elif levels:
         for key, member in islice(_list_members(value), _MAX_MEMBERS):
@@ -83,20 +82,7 @@ def set_state(generator: Any, state: bytes) -> None:
 
 def branch_off(generator: Any, key: str) -> None:
     """Seed a generator from its own state and a key, so that each key gives another stream."""
-    digest = hashlib.blake2b(get_state(generator) + key.encode(), digest_size=8).digest()
-    seed = int.from_bytes(digest, "little")
-    if isinstance(generator, torch.device):
-        seeded = torch.Generator(generator).manual_seed(seed)
-        torch.cuda.set_rng_state(seeded.get_state(), generator)
-    elif hasattr(generator, "manual_seed"):  # a torch generator
-        generator.manual_seed(seed % 2**32)  # scripts pass `initial_seed()` on to NumPy
-    elif isinstance(generator, random.Random):
-        generator.seed(seed)
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    else:  # NumPy's legacy RandomState
-        kind = getattr(np.random, generator.get_state(legacy=False)["bit_generator"])
-        generator.set_state(kind(seed).state)
+    seed_generator(generator, get_state(generator) + key.encode())
 
 
 def as_tensor(state: bytes) -> torch.Tensor:

@@ -25,6 +25,7 @@ from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.resume.state_fingerprint import fingerprint_states
+from hpctrain.data.generators import RNG_TYPES, is_rng
 from hpctrain.errors import ConfigError, HpctrainError, UsageError
 from hpctrain.params import stateful_objects
 from hpctrain.params.dtensor import is_dtensor, reshard_fsdp2_parameters, shard_mesh_coordinates
@@ -38,7 +39,7 @@ from hpctrain.transport.communicator import Communicator
 _RESERVED_NAMES = frozenset({"random", "loop"})
 """Names of the components that every checkpoint has in addition to the script's objects."""
 _LOADER_TYPES = (DataLoader, PositionTrackingLoader)
-_MEMBER_TYPES = (*_LOADER_TYPES, *stateful_objects.RNG_TYPES)
+_MEMBER_TYPES = (*_LOADER_TYPES, *RNG_TYPES)
 """The types to search a wrapper for. A loader's own generators are saved with that loader."""
 
 
@@ -101,7 +102,7 @@ class ScriptCheckpointState:
         saved = {n: self._as_stateful(n, obj, comm, rng) for n, obj in self.objects.items()}
         saved |= {f"optimizer.{number}": model.optimizer for number, model in enumerate(models)}
         self.loaders = {n: o for n, o in saved.items() if isinstance(o, PositionTrackingLoader)}
-        generators = {n: o for n, o in self.objects.items() if stateful_objects.is_rng(o)}
+        generators = {n: o for n, o in self.objects.items() if is_rng(o)}
         for loader in self.loaders.values():
             loader.lookahead.rng = rng
             loader.lookahead.generators = generators
@@ -235,13 +236,13 @@ class ScriptCheckpointState:
         # rank's initial values, and rank 0's copy is then used for all ranks.
         sharded = self._trained_names()
         # A loader from `share` has the same state on all ranks, unless it holds the random states
-        # of prefetched batches. All other objects may differ by rank.
+        # of prefetched batches or of its collate function. All other objects may differ by rank.
         expectations = {
             name: RankConsistencySpec(sharded=name in sharded)
             for name, adapter in self.adapters.items()
             if name not in self.loaders
             or isinstance(adapter.obj, ResumableLoader)
-            or adapter.obj.lookahead.states_to_repeat(in_use=0)
+            or adapter.obj.has_random_states
         }
         expectations[FOUND] = RankConsistencySpec()
         for number, model in enumerate(self.models):

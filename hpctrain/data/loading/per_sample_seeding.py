@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from hpctrain.data.loading.collate_generators import SeededCollate
 from hpctrain.data.shared_rng import ACTIVE_RNG
 
 
@@ -68,14 +69,29 @@ class WorkerSeedingIndex:
     random augmentations reproducible.
     """
 
-    def __init__(self, bits: int, index: Any) -> None:
+    def __init__(self, bits: int, index: Any, epoch: int) -> None:
         self._bits = bits
+        self._epoch = epoch
         self._index = index
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _seed_and_return_index, (self._bits, self._index)
+        return _seed_and_return_index, (self._bits, self._index, self._epoch)
 
 
-def _seed_and_return_index(bits: int, index: Any) -> Any:
+def _seed_and_return_index(bits: int, index: Any, epoch: int) -> Any:
     _seed_global_rngs(bits)
+    # Two epochs have the same seeds if the script has drawn nothing from torch in between.
+    WorkerCollate.next_key = f"{bits} {epoch}"
     return index
+
+
+class WorkerCollate(SeededCollate):
+    """The `collate_fn` of a `DataLoader`'s workers, which seeds the script's for each batch."""
+
+    next_key: str | None = None
+    """Identifies the batch that this process is loading; None for one that is not seeded."""
+
+    def __call__(self, items: Any) -> Any:
+        key = WorkerCollate.next_key
+        WorkerCollate.next_key = None
+        return self._collate(items) if key is None else self.collate(items, key)
