@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from hpctrain.data.spec import DataSets
+from hpctrain.data.text_table.chat import ChatRenderer
 from hpctrain.data.text_table.samples import TextSamples
 from hpctrain.data.text_table.text_format import describe_wrong_class
 from hpctrain.errors import ConfigError
@@ -45,6 +46,21 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets) -> None:
             f"{describe_wrong_class(type(model).__name__, job)}, and name a causal language model "
             "such as GPT-2. An encoder such as BERT sees the answer that it is to predict"
         )
+    elif data.tokenizer:  # Rank 0 has it, and saves the model's settings for generation.
+        add_stop_tokens(model, data.tokenizer)
+
+
+def add_stop_tokens(model: Any, tokenizer: Any) -> None:
+    """Let a decoder's `generate` stop at the token with which the chat template ends an answer.
+
+    A model that was not tuned for chats stops only at the end of a document.
+    """
+    ending = ChatRenderer(tokenizer).ending or tokenizer.eos_token or ""
+    ids = tokenizer.encode(ending, add_special_tokens=False)
+    known = model.generation_config.eos_token_id
+    known = [known] if isinstance(known, int) else list(known or ())
+    if ids and ids[-1] not in known and tokenizer.decode(ids[-1:]) in tokenizer.get_added_vocab():
+        model.generation_config.eos_token_id = [*known, ids[-1]]
 
 
 @torch.no_grad()

@@ -49,6 +49,7 @@ from hpctrain.units import parse_duration_option
 Result = TypeVar("Result")
 _NEW_INPUTS = {
     "table": "NEW.csv --out predictions.csv",
+    "text_table": "NEW.csv --out predictions.csv",
     "arrays": "FILE --out predictions.npy",
     "images": "FOLDER --out predictions.csv",
 }

@@ -45,9 +45,9 @@ class ChatRenderer:
         specials = {*tokenizer.all_special_tokens, *(t.content for t in added if t.special)}
         any_special = "|".join(map(re.escape, sorted(specials, key=len, reverse=True)))
         first_special = re.search(any_special, tail)
-        self._ending = (tail[: first_special.end()] if first_special else tail).strip()
+        self.ending = (tail[: first_special.end()] if first_special else tail).strip()
         """The text that ends an answer, usually one token; "" if the template writes none."""
-        endings = filter(None, (re.escape(self._ending), any_special))
+        endings = filter(None, (re.escape(self.ending), any_special))
         self._after_answer = re.compile(rf"\s*(?:{'|'.join(endings)})")
 
     def render_prompt(self, conversation: Conversation) -> str:
@@ -60,7 +60,7 @@ class ChatRenderer:
         results = []
         for messages, marked_text in zip(conversations, self._render(marked), strict=True):
             text, spans = self._read_marks(messages, marked_text) or self._compare_turns(messages)
-            if not self._ending and messages[-1]["role"] == "assistant":
+            if not self.ending and messages[-1]["role"] == "assistant":
                 # Without an end token, the model would never learn to stop.
                 text += self._tokenizer.eos_token or ""
                 spans[-1] = (spans[-1][0], len(text))
@@ -104,8 +104,8 @@ class ChatRenderer:
             start = len(commonprefix([prompt, text]))
             if start < end:
                 raise ValueError("it rewrites earlier turns, so the answers cannot be found")
-            end = text.find(self._ending, start) + len(self._ending)
-            if not self._ending or end <= start or self._ending in message["content"]:
+            end = text.find(self.ending, start) + len(self.ending)
+            if not self.ending or end <= start or self.ending in message["content"]:
                 [so_far] = self._render([messages[: index + 1]])
                 end = len(commonprefix([so_far.rstrip(), text]))
             spans.append((start, end))

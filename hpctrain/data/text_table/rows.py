@@ -22,17 +22,23 @@ if TYPE_CHECKING:
     from hpctrain.data.config import TextTable
 
 CHUNK_ROWS = 8192
-_ROW_OPTIONS = {"nrows", "skipfooter", "filters"}
+ROW_OPTIONS = {"nrows", "skipfooter", "filters"}
 """The options that select rows, which only a reader of the whole file applies."""
 _MAX_LISTED = 12
 
 
 def iter_frames(
-    path: Path, options: dict[str, Any], names: Sequence[str], *, as_text: bool = True
+    path: Path,
+    options: dict[str, Any],
+    names: Sequence[str],
+    *,
+    as_text: bool = True,
+    remedy: str = "correct the name in [data]",
 ) -> Iterator[Any]:
     """Yield the columns `names` as DataFrames, whose index numbers the rows from 1. Local.
 
-    With `as_text`, cells such as NA, null and 007 stay as they are written.
+    With `as_text`, cells such as NA, null and 007 stay as they are written. `remedy` ends the
+    message about a missing column.
 
     Raises:
         ConfigError: A column is missing.
@@ -45,7 +51,7 @@ def iter_frames(
     text_columns = columns if as_text else []
     if is_csv(path):
         options = {"keep_default_na": False} | _find_header(path, options, columns) | options
-    if options.keys() & _ROW_OPTIONS:
+    if options.keys() & ROW_OPTIONS:
         whole = read_dataframe(path, options, text_columns)
         whole.index += 1
         frames: Any = (whole.iloc[at : at + CHUNK_ROWS] for at in range(0, len(whole), CHUNK_ROWS))
@@ -55,7 +61,7 @@ def iter_frames(
         if missing := [name for name in columns if name not in frame]:
             raise ConfigError(
                 f"there is no column {missing[0]} in {path}, which has "
-                f"{join_truncated(list(frame), _MAX_LISTED)}; correct the name in [data]"
+                f"{join_truncated(list(frame), _MAX_LISTED)}; {remedy}"
             )
         yield frame[columns].set_axis(list(names), axis=1)
 
