@@ -19,7 +19,7 @@ from hpctrain.models.hugging_face import is_hf_model, list_new_parameters
 from hpctrain.models.lora import add_lora, train_in_float32
 from hpctrain.models.pretrained import switch_off_kv_cache
 from hpctrain.models.training_modes import switch_hf_models_to_training
-from hpctrain.models import warm_start
+from hpctrain.models.warm_start import has_adapter_weights, load_initial_weights
 from hpctrain.params.frozen_base import FrozenBase
 from hpctrain.runs.base_copy import BASE_DIR, read_base_description
 
@@ -72,8 +72,8 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
 
     # Weights without adapters must be loaded before PiSSA splits them.
     start = Path(config.start).expanduser() if config.start and not copy else None
-    starts_adapter = start is not None and warm_start.has_adapter_weights(start)
-    summary = warm_start.load_initial_weights(model, start) if start and not starts_adapter else ""
+    starts_adapter = start is not None and has_adapter_weights(start)
+    summary = load_initial_weights(model, start) if start and not starts_adapter else ""
     pretrained = model.state_dict(keep_vars=True)
     module: nn.Module = add_lora(
         model, run.lora, config.kind, new_parameters, is_altered=bool(copy)
@@ -81,7 +81,7 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     if is_bfloat16:
         train_in_float32(module)
     if start and starts_adapter:
-        summary = warm_start.load_initial_weights(module, start)
+        summary = load_initial_weights(module, start)
 
     base = _describe_base(module, pretrained, source, new_parameters)
     base.is_from_copy = copy is not None

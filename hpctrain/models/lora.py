@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Collection
 from functools import partial
 from importlib import import_module
@@ -44,14 +45,16 @@ def add_lora(
     peft = import_module("peft")
     arguments = {"task_type": _find_task_type(model, kind)} | config.peft_arguments()
     arguments["modules_to_save"] = _list_trained_layers(model, config, new_parameters)
-    is_known = model.config.model_type in peft.LoraModel.target_module_mapping
-    if not is_known and not config.target_parameters:
-        arguments.setdefault("target_modules", "all-linear")
+    if not config.target_parameters:
+        known = peft.LoraModel.target_module_mapping
+        arguments.setdefault("target_modules", known.get(model.config.model_type, "all-linear"))
     alters_base = str(config.init_lora_weights).lower().startswith(_BASE_ALTERING_INITS)
     if alters_base and is_altered:
         arguments["init_lora_weights"] = True
     try:
-        wrapped = peft.get_peft_model(model, peft.LoraConfig(**arguments))
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "fan_in_fan_out")  # peft corrects it for each layer
+            wrapped = peft.get_peft_model(model, peft.LoraConfig(**arguments))
     except (TypeError, ValueError) as error:
         raise ConfigError(f"peft refuses [lora] for {type(model).__name__}: {error}") from error
     if alters_base:  # the adapter will name the altered base, which a load must not alter again

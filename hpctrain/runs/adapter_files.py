@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from importlib import import_module
 from pathlib import Path
@@ -39,7 +40,12 @@ def save_adapter_config(module: Any, folder: Path) -> None:
     selected = import_module("peft").get_peft_model_state_dict(module, state, adapter)
     # peft's files have this prefix also for a model that `add_adapter` has left unwrapped.
     prefix = "base_model.model." if unwrap_peft(module) is module else ""
-    names = {prefix + key: name_by_id.get(id(tensor)) for key, tensor in selected.items()}
+    names = {
+        # peft loads DoRA's magnitudes with or without ".weight", but transformers only with it.
+        prefix + re.sub("(?<=lora_magnitude_vector)$", ".weight", key): name_by_id.get(id(tensor))
+        for key, tensor in selected.items()
+        if ".modules_to_save." not in key  # with `bias`, peft lists a head's bias a second time
+    }
     if others or None in names.values():
         raise UsageError(
             "the model has several adapters, or one whose tensors peft computes when it saves; "

@@ -1,0 +1,244 @@
+"""The [lora] section: small checkpoints, the run's copy of the base, and a whole adapter."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+
+import hpctrain
+from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.cli.main import run_command_line
+from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.errors import ConfigError, DataError
+from hpctrain.params.frozen_base import find_frozen_base
+from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
+from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
+from hpctrain.trainer.entrypoint import run_training
+from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport.threads import RankError, run_threads
+from tests.support.tiny_pretrained import WORDS, save_tiny_model
+
+pytestmark = [pytest.mark.frameworks("transformers", "peft"), pytest.mark.slow]
+
+TOKENS = torch.arange(1, 9)[None]
+TEXT = {"kind": "text", "train": "text.txt", "context": 8, "tokenizer": "words"}
+LABELED = {"kind": "text_table", "train": "lines.csv", "inputs": "line", "targets": "speaker"}
+SPEAKERS = ["fool", "king", "queen"]
+
+
+def pretrained(task, name, **args):
+    kind = f"transformers:AutoModelFor{task}.from_pretrained"
+    return {"kind": kind, "args": {"pretrained_model_name_or_path": name, **args}}
+
+
+GPT = pretrained("CausalLM", "gpt")
+BERT = pretrained("SequenceClassification", "bert")
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    import transformers
+
+    folder = tmp_path_factory.mktemp("files")
+    save_tiny_model(folder / "gpt")  # bfloat16
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "gpt", pad_token="[UNK]")
+    tokenizer.save_pretrained(folder / "words")
+    tokenizer.save_pretrained(folder / "bert")
+    sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.BertConfig(
+        vocab_size=16, num_hidden_layers=1, initializer_range=0.3, **sizes
+    )
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        transformers.BertForMaskedLM(config).save_pretrained(folder / "bert")  # it has no pooler
+    (folder / "text.txt").write_text("the king and the queen\n" * 40)
+    rows = [f"{' '.join(WORDS[1 + n % 7 : 9])},{SPEAKERS[n % 3]}\n" for n in range(60)]
+    (folder / "lines.csv").write_text("line,speaker\n" + "".join(rows))
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def folder(files, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(files, tmp_path / "work"))
+    monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+
+
+def on_ranks(ranks, body):
+    try:
+        return run_threads(ranks, lambda comm: body(ProcessGroupInfo(comm)))[0]
+    except RankError as error:
+        raise error.__cause__ from None
+
+
+def train(model=GPT, data=TEXT, out="run", steps=2, ranks=1, **sections):
+    config = {
+        "data": data,
+        "model": model,
+        "lora": {"r": 2},
+        "optimizer": {"kind": "adamw"},
+        "lr": {"base": 0.05, "schedule": "constant"},
+        "batch": {"batch_global": 4},
+        "evaluate": {"keep_best": "loss"},
+        "train": {"steps": steps},
+    } | sections
+    loaded = load_config_from_dict(
+        {key: value for key, value in config.items() if value is not None}
+    )
+    options = TrainCommandOptions(out=Path(out), resume="auto")
+    return on_ranks(ranks, lambda world: run_training(world, loaded, options))
+
+
+def assert_same_weights(first, second):
+    tensors = [safetensors.torch.load_file(f"{run}/model.safetensors") for run in (first, second)]
+    torch.testing.assert_close(*tensors, rtol=0, atol=0)
+
+
+def assert_adapter_loads(folder, task, trained, **tolerances):
+    """Compare both libraries' loaders, without further arguments, with a trained model."""
+    import peft
+    import transformers
+
+    for auto in (
+        getattr(peft, f"AutoPeftModelFor{task}"),
+        getattr(transformers, f"AutoModelFor{task}"),
+    ):
+        logits = auto.from_pretrained(folder)(TOKENS).logits.float()
+        torch.testing.assert_close(logits, trained(TOKENS).logits, **tolerances)
+
+
+def test_a_bfloat16_base_stays_so_and_is_in_no_checkpoint_or_best_model():
+    train(lora={"modules_to_save": ["ln_f"]})
+    model = hpctrain.load("run", weights="best")
+    assert {(p.requires_grad, p.dtype) for p in model.parameters()} == {
+        (True, torch.float32),
+        (False, torch.bfloat16),
+    }
+    trained = {name for name, p in model.named_parameters() if p.requires_grad}
+    state = load_model_from_checkpoint(find_checkpoint_at_path(Path("run")).path)
+    assert {name.removeprefix("param.") for name in state.tensors} == trained
+    assert safetensors.torch.load_file("run/best.safetensors").keys() == trained
+    model.load_state_dict(safetensors.torch.load_file("run/model.safetensors"))
+    assert_adapter_loads("run", "CausalLM", model, atol=0.01, rtol=0.02)
+
+
+@pytest.mark.parametrize(
+    "lora",
+    [{}, {"use_dora": True}, {"init_lora_weights": "pissa", "r": 2}, {"bias": "all"}],
+    ids=["plain", "dora", "pissa", "bias"],
+)
+def test_a_run_and_its_adapter_outlive_the_source(lora):
+    import transformers
+
+    train(BERT, LABELED, out="whole", steps=4, lora=lora)
+    train(BERT, LABELED, lora=lora)
+    shutil.rmtree("bert")
+    loss = train(BERT, LABELED, steps=4, lora=lora).results["loss"]
+    assert_same_weights("run", "whole")
+    loaded = load_config("run/config.toml")
+    evaluated = on_ranks(1, lambda world: evaluate_checkpoint(loaded, world, Path("run")))
+    assert evaluated.results["loss"] == pytest.approx(loss)
+    trained = hpctrain.load("run")
+    assert_adapter_loads("run", "SequenceClassification", trained)
+    assert any(
+        "pooler" in key for key in safetensors.torch.load_file("run/adapter_model.safetensors")
+    )
+
+    assert run_command_line(["export", "run", "exported"]) == 0
+    shutil.rmtree("run")
+    assert_adapter_loads("exported", "SequenceClassification", trained)
+    Path("exported").rename("moved")
+    classify = transformers.pipeline("text-classification", "moved", device="cpu", top_k=None)
+    scores = {row["label"]: row["score"] for row in classify(" ".join(WORDS[1:9]))[0]}
+    expected = trained(TOKENS).logits[0].softmax(0).tolist()
+    assert scores == pytest.approx(dict(zip(SPEAKERS, expected, strict=True)), abs=1e-5)
+
+
+def test_a_resume_takes_the_same_base_from_anywhere_and_refuses_another():
+    train(out="whole", steps=4)
+    train(steps=1)
+    shutil.copytree("gpt", "other")
+    weights = safetensors.torch.load_file("other/model.safetensors")
+    weights["transformer.wpe.weight"][0, 0] += 1
+    safetensors.torch.save_file(weights, "other/model.safetensors", {"format": "pt"})
+    with pytest.raises(ConfigError, match="trained on another base model"):
+        train(pretrained("CausalLM", "other"))
+
+    Path("run/lora_base/model.safetensors").write_bytes(b"purged")
+    with pytest.raises(DataError, match="hpctrain train --resume run"):
+        hpctrain.load("run", weights="best")
+    train(steps=2)  # writes the copy again
+    shutil.copy("other/model.safetensors", "gpt")
+    train(steps=3)
+    shutil.move("whole/lora_base", "moved")
+    train(pretrained("CausalLM", "moved"), steps=4)
+    assert_same_weights("run", "whole")
+
+
+@pytest.mark.parametrize("exchange", [{}, {"kind": "topk", "density": 0.1}], ids=["dense", "topk"])
+def test_a_resume_is_bitwise_and_works_on_other_ranks(exchange):
+    for out, steps in ("whole", 4), ("run", 2), ("run", 4):
+        train(out=out, steps=steps, ranks=2, exchange=exchange)
+    assert_same_weights("run", "whole")
+    assert train(steps=5, ranks=3, exchange=exchange).step == 5
+
+
+def test_model_start_takes_a_plain_model_or_an_earlier_lora_run():
+    still = {"base": 1e-30}
+    pissa = {"init_lora_weights": "pissa", "r": 2}
+    train(BERT, LABELED, out="full", lora=None)
+    train(BERT, LABELED, out="adapted", lora=pissa)
+    for run, file in ("full", "model"), ("adapted", "model"):
+        model = BERT | {"start": f"{run}/{file}.safetensors"}
+        train(model, LABELED, out=f"after-{run}", lora=pissa, lr=still)
+        assert_adapter_loads(f"after-{run}", "SequenceClassification", hpctrain.load(run))
+
+
+def test_a_model_that_peft_does_not_know_gets_adapters_on_all_linear_layers(monkeypatch):
+    import peft
+
+    monkeypatch.delitem(peft.LoraModel.target_module_mapping, "bert")
+    train(BERT, LABELED)
+    model = hpctrain.load("run")
+    assert hasattr(model.bert.encoder.layer[0].intermediate.dense, "lora_A")
+    assert_adapter_loads("run", "SequenceClassification", model)
+
+
+@pytest.mark.parametrize(
+    ("sections", "message"),
+    [
+        ({"lora": {"lora_alfa": 4}}, "lora_alpha"),
+        ({"lora": {"target_modules": ["typo"]}}, "peft refuses.*typo"),
+        ({"lora": {"modules_to_save": ["typo"]}}, "no such layer; choose from.*ln_f"),
+        ({"lora": {"args": {"typo": 1}}}, "peft refuses.*typo"),
+        ({"model": {"kind": "gpt"}}, "adapts a pretrained Hugging Face model"),
+    ],
+)
+def test_wrong_settings_are_explained(sections, message):
+    with pytest.raises(ConfigError, match=message):
+        train(**sections)
+
+
+def lora_function(spec):
+    import peft
+    import transformers
+
+    base = transformers.AutoModelForSequenceClassification.from_pretrained("bert")
+    config = peft.LoraConfig(task_type="SEQ_CLS", target_modules=["query", "pooler.dense"])
+    return peft.get_peft_model(base, config)
+
+
+def two_classes():
+    items = [(TOKENS[0].roll(n), torch.tensor(n % 2)) for n in range(16)]
+    return items, items
+
+
+def test_the_adapter_of_a_model_function_has_the_frozen_pooler_that_the_base_lacks():
+    train({"kind": lora_function}, {"kind": two_classes}, lora=None)
+    model = hpctrain.load("run")
+    assert find_frozen_base(model) is None
+    assert_adapter_loads("run", "SequenceClassification", model)
