@@ -406,6 +406,7 @@ def build_model(
         module = build_module(run.model, data.spec, is_new_run=False)
     else:
         module = build_module(run.model, data.spec)
+    if not checkpoint:
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
