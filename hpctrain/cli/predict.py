@@ -24,7 +24,8 @@ def predict(
         typer.Argument(
             metavar="INPUT",
             help="A table, a folder of images, or arrays (FILE, FILE:NAME or a pattern), like "
-            "the run's training data. It needs no targets.",
+            "the run's training data. It needs no targets. A run on a text table also takes a "
+            ".txt file with a text on each line.",
         ),
     ],
     out: Annotated[
@@ -41,6 +42,10 @@ def predict(
             metavar="COLUMN",
             help="Copy this column of a table, such as an id, to the output. May be repeated.",
         ),
+    ] = None,
+    max_new_tokens: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="The most tokens of a generated answer. Default: 256."),
     ] = None,
     no_check: Annotated[
         bool,
@@ -68,6 +73,8 @@ def predict(
     target = (out or Path("predictions.csv")).expanduser()
     inputs = [source, *map(str.strip, source.split(","))]
     columns = getattr(loaded.run.data, "targets", None) or []
+    if not columns and hasattr(loaded.run.data, "answer"):
+        columns = loaded.run.data.answer or "answer"
     is_earlier = partial(is_predictions, targets=[columns] if isinstance(columns, str) else columns)
     check_output_file(target, is_earlier, is_named=bool(out), runs=[run], inputs=inputs)
     model = load_trained_model(run, loaded.run, "best" if best else "last", check=not no_check)
@@ -80,6 +87,6 @@ def predict(
             shown_s = time.monotonic()
             print_to_stderr(f"{count:,} samples so far")
 
-    count = write_predictions(model, source, target, show_progress, keep or [])
+    count = write_predictions(run, model, source, target, show_progress, keep or [], max_new_tokens)
     noun = "samples" if count > 1 else "sample"
     print_escaped(f"{target}: predictions for {count:,} {noun}")

@@ -21,6 +21,7 @@ from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, tabular
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.runs.data_description import DataDescription
 
@@ -44,6 +45,8 @@ class InputBatch:
     """The array files that the samples come from, whose layout the predictions get."""
     last_targets: np.ndarray | None = None
     """(B, *target_shape), the values to which a predicted change is added."""
+    tokens: TokenRows | None = None
+    """The tokens of the usable texts, if there are any. They take the place of `inputs`."""
 
 
 def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> Iterator[InputBatch]:
@@ -62,9 +65,10 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
         return _read_array(model, source)
     if not isinstance(config, NamedColumns | ImageFolder):
         raise UsageError(
-            'predict needs a run with data.kind = "table" or "images". Arrays and dataset '
-            "functions also work if each sample is a pair of tensors and data.collate is not set. "
-            f'This run has "{config.kind}"; in Python, hpctrain.load(RUN) returns its model'
+            'predict needs a run with data.kind = "table", "text_table" or "images". Arrays and '
+            "dataset functions also work if each sample is a pair of tensors and data.collate is "
+            f'not set. This run has "{config.kind}"; in Python, hpctrain.load(RUN) returns its '
+            "model"
         )
     path = Path(source).expanduser()
     if not path.exists():
@@ -133,7 +137,7 @@ def _read_table(
                 f"{', '.join(list(frame)[:_MAX_LISTED])}. If it is saved in another way than the "
                 "training file, say how, as in --set 'data.options={skiprows=1}'"
             )
-        kept = _copy_columns(path, next(copies).reindex(frame.index), keep) if keep else {}
+        kept = copy_columns(path, next(copies).reindex(frame.index), keep) if keep else {}
         parts = [
             _encode_categories(path, frame[name], words[name], matchable.get(name), warned)
             if name in words
@@ -154,7 +158,8 @@ def _read_table(
         yield InputBatch(frame.index.tolist(), torch.from_numpy(values_ND).float(), unusable, kept)
 
 
-def _copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]]:
+def copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]]:
+    """Return the cells of a table's columns `keep` as texts."""
     if missing := [name for name in keep if name not in frame]:
         raise UsageError(
             f"--keep {missing[0]}: there is no such column; "

@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
@@ -18,6 +19,7 @@ from hpctrain.analysis.predict.array_inputs import NO_CLASS
 from hpctrain.analysis.predict.array_outputs import ArrayOutputs
 from hpctrain.analysis.predict.inputs import InputBatch, read_inputs
 from hpctrain.analysis.predict.netcdf_output import write_netcdf
+from hpctrain.analysis.predict.texts import TextPredictor
 from hpctrain.analysis.predict.trained_model import (
     TrainedModel,
     check_configured_run,
@@ -25,7 +27,7 @@ from hpctrain.analysis.predict.trained_model import (
 )
 from hpctrain.atomic_file import replace_atomically
 from hpctrain.config.loader import load_config
-from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
+from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns, TextTable
 from hpctrain.errors import DataError, UsageError
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs, to_original_units
 from hpctrain.runs.run_folder import make_write_error
@@ -43,6 +45,7 @@ def predict(
     keep: Sequence[str] = (),
     check: bool = True,
     set: Sequence[str] = (),  # noqa: A002 - named like --set
+    max_new_tokens: int | None = None,
 ) -> list[dict[str, Any]] | np.ndarray:
     """Return the predictions of a configured run for new data, like `hpctrain predict`.
 
@@ -50,11 +53,13 @@ def predict(
         run: The run folder. Its configuration may name code to run, so use only runs that you
             trust.
         source: A table, a folder of images, or arrays (FILE, FILE:NAME or a pattern), like the
-            run's training data.
+            run's training data. A run on a text table also takes a .txt file with a text on each
+            line.
         weights: "last" or "best", as for `load`.
         keep: Columns of a table to copy to the result as text, such as an id.
         check: Compare the model with the trained one, as `load` does.
         set: Strings of the form `section.key=value` that override configuration values.
+        max_new_tokens: The most tokens of a generated answer; by default 256.
 
     Returns:
         For a table or images, a dictionary for each row of the command's CSV file, with None for a
@@ -72,34 +77,38 @@ def predict(
     config = load_config(folder / "config.toml", set, needs_secrets=False).run
     model = load_trained_model(folder, config, weights, check=check)
     source = os.fspath(source)
-    results = _predict_batches(model, source, read_inputs(model, source, keep))
+    results = _predict_input(folder, model, source, keep, max_new_tokens)
     if isinstance(config.data, ItemSource):
         return np.concatenate([values for _, values, _ in _in_input_layout(results)])
     return [row for result in results for row in _make_rows(model, result)]
 
 
 def write_predictions(
+    folder: Path,
     model: TrainedModel,
     source: str,
     out: Path,
     on_progress: Callable[[int], None],
     keep: Sequence[str] = (),
+    max_new_tokens: int | None = None,
 ) -> int:
     """Predict every sample of the input, write the file atomically, and return their number.
 
     Args:
+        folder: The run folder.
         model: The model, which is moved to a GPU if the run may use one and there is one.
-        source: A table, an array or a folder of images.
+        source: A table, a text file, an array or a folder of images.
         out: A .csv file, or for an array also a .npy or .nc file.
         on_progress: Called after each batch with the number of samples so far.
         keep: The columns of a table that are copied to the output.
+        max_new_tokens: The most tokens of a generated answer.
 
     Raises:
         UsageError: The run or its predictions do not suit the input or the output.
         DataError: The input does not fit the run.
         WriteError: The file cannot be written.
     """
-    batches = read_inputs(model, source, keep)
+    results = _predict_input(folder, model, source, keep, max_new_tokens)
     suffixes = [".csv", ".npy", ".nc"] if isinstance(model.run.data, ItemSource) else [".csv"]
     if out.suffix.lower() not in suffixes:
         raise UsageError(f"--out {out}: name a {' or '.join(suffixes)} file")
@@ -107,7 +116,7 @@ def write_predictions(
 
     def predict_all() -> Iterator[_Result]:
         nonlocal count
-        for batch, values, probabilities in _predict_batches(model, source, batches):
+        for batch, values, probabilities in results:
             yield batch, values, probabilities
             count += len(batch.keys)
             on_progress(count)
@@ -136,8 +145,24 @@ def _in_input_layout(results: Iterator[_Result]) -> Iterator[_Result]:
         yield batch, values, probabilities
 
 
+def _predict_input(
+    folder: Path, model: TrainedModel, source: str, keep: Sequence[str], max_new_tokens: int | None
+) -> Iterator[_Result]:
+    """Check the arguments at once, and return the predictions, which are computed on demand."""
+    is_text = isinstance(model.run.data, TextTable)
+    texts = TextPredictor(folder, model, max_new_tokens) if is_text else None
+    if max_new_tokens is not None and not (texts and texts.generates and max_new_tokens > 0):
+        raise UsageError(
+            f"--max-new-tokens {max_new_tokens}: it takes a positive number, and a run that "
+            "writes answers"
+        )
+    if texts:
+        return _predict_batches(model, source, texts.read(Path(source).expanduser(), keep), texts)
+    return _predict_batches(model, source, read_inputs(model, source, keep), None)
+
+
 def _predict_batches(
-    model: TrainedModel, source: str, batches: Iterator[InputBatch]
+    model: TrainedModel, source: str, batches: Iterator[InputBatch], texts: TextPredictor | None
 ) -> Iterator[_Result]:
     """Yield each batch with its predictions, which a GPU computes if the run may use one."""
     device = "cuda" if model.run.train.device != "cpu" and torch.cuda.is_available() else "cpu"
@@ -146,7 +171,7 @@ def _predict_batches(
     for batch in batches:
         if batch.keys:
             is_empty = False
-            values, probabilities = _predict(model, batch, device)
+            values, probabilities = _predict(model, batch, device, texts)
             if batch.arrays and batch.unusable:
                 values[list(batch.unusable)] = NO_CLASS if values.dtype.kind == "i" else np.nan
             yield batch, values, probabilities
@@ -155,12 +180,17 @@ def _predict_batches(
 
 
 def _predict(
-    model: TrainedModel, batch: InputBatch, device: str
+    model: TrainedModel, batch: InputBatch, device: str, texts: TextPredictor | None
 ) -> tuple[np.ndarray, np.ndarray | None]:
-    """Return values in the targets' units, or class indices with their probabilities."""
+    """Return values in the targets' units, answers, or class indices with their probabilities."""
     spec = model.data.spec
-    parts = batch.inputs.split(model.run.evaluate.batch)
-    outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
+    if texts and texts.generates:
+        return texts.generate(batch, device), None
+    if texts:
+        outputs = texts.compute_logits(batch, spec.n_outputs, device)
+    else:
+        parts = batch.inputs.split(model.run.evaluate.batch)
+        outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
     if spec.task in ("regression", "own"):
         return _restore_targets(model, outputs, batch.last_targets).numpy(), None
     is_finite_B = outputs.reshape(len(outputs), -1).isfinite().all(1).tolist()
@@ -242,19 +272,25 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
 
 
 def _write_csv(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:
+    escape = _escape_lines if isinstance(model.run.data, TextTable) else escape_csv_cell
     with io.TextIOWrapper(file, "utf-8", "backslashreplace", newline="") as text:
         writer = csv.writer(text, lineterminator="\n")
         for number, result in enumerate(results):
             rows = _make_rows(model, result)
             if number == 0:
                 writer.writerow(map(escape_csv_cell, rows[0]))
-            writer.writerows(map(_format_cell, row.values()) for row in rows)
+            writer.writerows([_format_cell(cell, escape) for cell in row.values()] for row in rows)
 
 
-def _format_cell(cell: object) -> object:
+def _escape_lines(text: str) -> str:
+    """Escape a cell like `escape_csv_cell`, but keep the line breaks and tabs of an answer."""
+    return re.sub(r"[^\n\t]+", lambda line: escape_csv_cell(line[0]), text.replace("\r\n", "\n"))
+
+
+def _format_cell(cell: object, escape: Callable[[str], str]) -> object:
     if isinstance(cell, float):
         return f"{cell:.9g}"
-    return escape_csv_cell(cell) if isinstance(cell, str) and not _is_number(cell) else cell
+    return escape(cell) if isinstance(cell, str) and not _is_number(cell) else cell
 
 
 def _is_number(text: str) -> bool:
@@ -270,6 +306,8 @@ def _name_columns(model: TrainedModel, width: int) -> list[str]:
     if isinstance(config, NamedColumns):
         targets = [config.targets] if isinstance(config.targets, str) else config.targets
         return ["row", *targets]
+    if isinstance(config, TextTable):
+        return ["row", *(config.target_columns or [config.answer or "answer"])]
     if width == 1:
         return ["row", "prediction"]
     return ["row"] + [f"prediction_{n}" for n in range(width)]

@@ -15,8 +15,10 @@ from hpctrain.builders.models import build_module
 from hpctrain.config.loader import load_config
 from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.config.run_config import Run
+from hpctrain.data.config import TextTable
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
+from hpctrain.models.config import CustomModel, ModelConfig
 from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.module_snapshot import SnapshotError, preserve_generators
 from hpctrain.models.output_probe import OutputProbe
@@ -98,7 +100,7 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
         if run.lora:
             module, _ = build_lora_model(run, data.spec, folder)
         else:
-            module = build_module(run.model, data.spec, is_new_run=False)
+            module = build_module(_without_hub(run, folder), data.spec, is_new_run=False)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
         missing = load_saved_state(folder, module, saved)
@@ -111,6 +113,20 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
             "value, pass --no-check, or check=False in Python"
         )
     return TrainedModel(run, data, module)
+
+
+def _without_hub(run: Run, folder: Path) -> ModelConfig:
+    """Return the [model] section, which for a complete run on texts names the run's own files."""
+    model = run.model
+    is_saved = all((folder / name).is_file() for name in ("config.json", MODEL_FILE))
+    if not (is_saved and isinstance(run.data, TextTable) and isinstance(model, CustomModel)):
+        return model
+    # The run folder lacks the code of an architecture that Transformers does not have.
+    is_library = model.kind.startswith("transformers:") and not model.args.get("trust_remote_code")
+    if not (is_library and model.uses_from_pretrained):
+        return model
+    # The other arguments have located the original files, or are part of config.json.
+    return model.model_copy(update={"args": {"pretrained_model_name_or_path": str(folder)}})
 
 
 def load_saved_state(folder: Path, module: nn.Module, saved: SavedModel) -> list[str]:
