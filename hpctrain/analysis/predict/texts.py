@@ -183,7 +183,8 @@ class TextPredictor:
         # data.max_tokens may have extended the context of a model with relative positions.
         positions = max(positions, self._form.max_tokens) if positions > 0 else NO_LIMIT
         taken_N = lengths_N if self._form.job == "chat" else np.ones_like(lengths_N)
-        return np.minimum(self._max_new_tokens, positions - taken_N)
+        new_N: np.ndarray = np.minimum(self._max_new_tokens, positions - taken_N)
+        return new_N
 
 
 def _holds_lines(path: Path, config: TextTable) -> bool:
