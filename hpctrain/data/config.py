@@ -118,7 +118,9 @@ class Images(Source):
     """crop-flip: randomly shift each training image by up to 4 pixels and flip it, in each epoch.
     """
     mean: list[float] = []
-    """Mean of each channel on the scale 0 to 1; by default that of the training images."""
+    """Mean of each channel on the scale 0 to 1; by default that of a pretrained model's image
+    processor, or else that of the training images.
+    """
     std: list[Annotated[float, Field(gt=0)]] = []
     """Standard deviation of each channel on the scale 0 to 1; the default comes from the same
     source as the default of `mean`.
@@ -294,13 +296,17 @@ class ImageFolder(OnDisk, Images):
     test_fraction: float = Field(default=0.1, gt=0, lt=1)
     """Fraction of the training folder held out for validation if `test` is not given."""
     side: int = Field(default=224, ge=8)
-    """Height and width in pixels to which images are resized."""
+    """Height and width in pixels to which images are resized. A pretrained model that is built for
+    one size, such as ViT, has that of its image processor by default.
+    """
     augment: Literal["none", "crop-flip"] = "none"
     """crop-flip: random resized crop (8 to 100 % of the area, aspect ratio 3:4 to 4:3) and random
     flip of each training image, in each epoch; none: center crop, as in evaluation.
     """
     mean: list[float] = []
-    """Mean of each channel on the scale 0 to 1; `mean` and `std` default to ImageNet's."""
+    """Mean of each channel on the scale 0 to 1; `mean` and `std` default to those of a pretrained
+    model's image processor, or else to ImageNet's.
+    """
     workers: int | None = Field(default=None, ge=0, le=256)
     """Number of image-decoding processes per rank, each reading one batch at a time. With 0, the
     rank's main process reads the data. Default: 2; on a GPU, one per spare core of the rank, up to
