@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from importlib import import_module
 from importlib.util import find_spec
@@ -98,6 +98,7 @@ class FrameworkCheckpointer:
         is_accumulating: Returns True during a gradient accumulation.
         methods: The result of `check_method_arguments`.
         scaler: The framework's `GradScaler`, if it has one.
+        preprocessors: The tokenizer or processor that `hpctrain export` writes beside the model.
 
     Raises:
         UsageError: See `hpctrain.track`.
@@ -115,6 +116,7 @@ class FrameworkCheckpointer:
         lock: RunDirectoryLock,
         options: RunOptions,
         diversity: bool | str | None,
+        preprocessors: Sequence[Any] = (),
         **objects: Any,
     ) -> None:
         with open_loop_handle(
@@ -129,7 +131,7 @@ class FrameworkCheckpointer:
             if ddp is not None and ddp_state.comm_hook_states(ddp):
                 handle.model.ddp = ddp  # the run then saves the hook's state and DDP's buckets
             arguments = separate_saved_objects(objects, diversity=diversity)
-            manager = handle.start_run(lock, options, arguments, objects)
+            manager = handle.start_run(lock, options, arguments, objects, preprocessors)
         self._handle = handle
         handle.model.ddp = ddp  # checkpoints detect diverged ranks
         self._manager = manager

@@ -267,6 +267,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             self._lock,
             self._options,
             self._diversity,
+            _list_preprocessors(self._trainer),
             loader=loader,
             schedule=schedule,
             trainer=self,
@@ -381,6 +382,12 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
                 counts[name] += 1
                 by_name[name if counts[name] == 1 else f"{name} {counts[name]}"] = callback
         return by_name
+
+
+def _list_preprocessors(trainer: Any) -> list[Any]:
+    """Return the tokenizer or processor that the Trainer's `save_model` would save, if any."""
+    candidates = trainer.processing_class, getattr(trainer.data_collator, "tokenizer", None)
+    return [candidate for candidate in candidates if hasattr(candidate, "save_pretrained")][:1]
 
 
 def _resume_iterable_dataset_epoch(

@@ -6,7 +6,7 @@ import logging
 import os
 import random
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, WeakMethod
@@ -289,13 +289,16 @@ class LoopHandle:
         options: RunOptions,
         arguments: dict[str, Any],
         objects: dict[str, Any],
+        preprocessors: Sequence[Any] = (),
     ) -> ResumeManager:
         """Open or resume the run. Collective.
 
-        `arguments` holds the values of `batch=`, `lr_scaling=` and `diversity=`.
+        `arguments` holds the values of `batch=`, `lr_scaling=` and `diversity=`. `preprocessors`
+        are exported with a Hugging Face model, like its tokenizer.
         """
         rng_state = random.getstate()  # importing rich draws from Python's global RNG
         from hpctrain.custom_loop.checks.script_checks import ScriptChecks
+        from hpctrain.custom_loop.resume.pretrained_files import save_pretrained_files
         from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 
         random.setstate(rng_state)
@@ -327,6 +330,10 @@ class LoopHandle:
             has_changed = describe_rules(self.model) != rules_before_resume
             model = self.model if self.model.is_confirmed_by_track or has_changed else None
             confirm_methods(model, arguments, self.size)
+            folder = manager.lock.run.folder.path
+            save_pretrained_files(
+                folder, manager.state.models, preprocessors, manager.position.step
+            )
         if observer := self._context.observer:
             manager.observer = observer
             observer.manager = manager.reporter

@@ -22,7 +22,11 @@ _COMMON_FIELDS = {
     "kind": ("", "the type of the line: `step`, `eval`, `checkpoint`, `note` or `totals`"),
     "time_s": ("s", "Unix time at which the line was written"),
     "attempt": ("", "the attempt (launch) of the run that wrote this line, counted from 1"),
-    "step": ("steps", "optimizer steps completed"),
+    "step": (
+        "steps",
+        "optimizer steps completed. With a tracked loader, as under Lightning and the Hugging Face "
+        "Trainer, it counts batches, so an update that accumulates four of them adds 4",
+    ),
     "samples": (
         "samples",
         "training samples processed by all ranks, or skipped by `data.drop_last`",

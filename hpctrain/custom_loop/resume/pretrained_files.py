@@ -1,0 +1,36 @@
+"""Saves what `hpctrain export` needs to turn a script's checkpoint into a Hugging Face folder."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unwrap_model
+from hpctrain.data.loading.per_sample_seeding import temporary_seed
+from hpctrain.errors import HpctrainError, warn_user
+
+
+def save_pretrained_files(
+    folder: Path, models: Sequence[CheckpointedModel], preprocessors: Iterable[Any], step: int
+) -> None:
+    """Save a Hugging Face model's config and preprocessing, unless a resumed run has them. Local.
+
+    Args:
+        folder: The run folder.
+        models: The script's models. Several are exported as a list, which has no config.
+        preprocessors: The model's tokenizer or processor, if it is known.
+        step: The step at which this job starts.
+    """
+    if len(models) != 1 or "transformers" not in sys.modules:
+        return
+    with temporary_seed(0):  # imports and other libraries must not draw the loop's random numbers
+        from hpctrain.runs.hf_model_files import has_hf_config, save_hf_files
+
+        if step and has_hf_config(folder):
+            return
+        try:
+            save_hf_files(folder, unwrap_model(models[0].user_model), preprocessors)
+        except HpctrainError as error:  # the script has not asked for them, and can save its model
+            warn_user(f"warning: {error}. `hpctrain export` will write only the weights")
