@@ -52,7 +52,8 @@ def set_class_names(module: Any, classes: Sequence[str]) -> str:
     # leave `id2label` unchanged.
     config = module.config
     may_differ = hasattr(module, "per_sample_loss") or config.num_labels == 1
-    if config.num_labels != len(classes) and may_differ:
+    has_fitting_layer = any(weight.shape[:1] == (len(classes),) for weight in module.parameters())
+    if config.num_labels != len(classes) and (may_differ or not has_fitting_layer):
         return ""
     names = dict(enumerate(map(str, classes)))
     own = config.id2label

@@ -20,9 +20,7 @@ import torch
 from hpctrain.errors import (
     BackendError,
     DataError,
-    HpctrainError,
     UsageError,
-    WriteError,
     warn_user,
 )
 from hpctrain.models.hugging_face import is_hf_model, package_of
@@ -36,7 +34,12 @@ from hpctrain.runs.adapter_files import (
     place_base_beside_adapter,
     save_adapter_config,
 )
-from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
+from hpctrain.runs.checkpoint.atomic_io import (
+    format_os_error,
+    get_errno,
+    write_atomic,
+    write_error_class,
+)
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
 from hpctrain.runs.saved_model import SavedModel
 
@@ -69,34 +72,29 @@ def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -
         preprocessors: Its tokenizer or other objects with a method `save_pretrained`.
 
     Raises:
-        WriteError: The files cannot be written.
+        WriteError: The file system refuses the files.
     """
     if not has_adapter(module) and not is_hf_model(module):
         return
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
-        try:
-            if has_adapter(module):
-                save_adapter_config(module, partial)
-            else:
-                _save_model_config(module, partial)
-        except (UsageError, TypeError, ValueError) as error:
-            # The model has no such form, but it trains. Without a config, nothing loads it wrongly.
-            warn_user(f"warning: the files for from_pretrained could not be saved: {error}")
-            return
+        if has_adapter(module):
+            save_adapter_config(module, partial)
+        else:
+            _save_model_config(module, partial)
         for preprocessor in preprocessors:
             preprocessor.save_pretrained(partial)
         for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
             file.write_text(redact_given_secrets(file.read_text("utf-8"), keep_words=True), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
         os.replace(partial, run_folder / PRETRAINED_DIR)
-    except HpctrainError:
-        raise
     except Exception as error:  # the tokenizers library raises plain exceptions for a full disk
-        raise WriteError(
-            f"{run_folder / PRETRAINED_DIR}: the files for from_pretrained cannot be written: "
-            f"{format_os_error(error)}"
-        ) from error
+        problem = f"the files for from_pretrained could not be saved: {format_os_error(error)}"
+        if number := get_errno(error):
+            raise write_error_class(number)(f"{run_folder}: {problem}") from error
+        # A model that its library cannot save still trains. Its run folder gets no config, so
+        # nothing loads it as another model.
+        warn_user(f"warning: {problem}")
     finally:
         shutil.rmtree(partial, ignore_errors=True)
 

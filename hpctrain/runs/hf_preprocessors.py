@@ -32,8 +32,8 @@ def iter_preprocessors(
         data: The datasets that were loaded from it.
         model_args: The table [model.args].
     """
-    if (tokenizer := getattr(data, "tokenizer", None)) is not None:
-        yield tokenizer
+    if data.tokenizer is not None:
+        yield data.tokenizer
     elif isinstance(source, Text) and source.tokenizer:
         yield load_tokenizer(source.tokenizer)
     elif isinstance(source, ImageFolder):

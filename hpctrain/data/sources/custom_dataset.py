@@ -110,7 +110,8 @@ def wrap_datasets(
     if fields and "inputs" not in config.model_fields_set:
         chosen = f"{fields['targets']} from {fields['inputs']}"
     names = find_class_names(train)
-    named = len(names) == spec.n_outputs and all(isinstance(name, str) for name in names)
+    # With task = "own", the number of outputs may be unknown.
+    named = spec.n_outputs in (0, len(names)) and all(isinstance(name, str) for name in names)
     hints = (chosen, hint, SAME_SPLIT_HINT if test is train else "")
     return DataSets(
         splits[0],
