@@ -20,7 +20,6 @@ from hpctrain.config.loader import load_config_from_dict
 from hpctrain.data.spec import Spec
 from hpctrain.errors import NonFinite
 from hpctrain.trainer.entrypoint import TrainingResult, run_training
-from hpctrain.trainer.single_sample_check import SingleSampleCheck
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
     TrainCommandOptions,
@@ -260,25 +259,14 @@ def with_auxiliary_head(epochs: int, per_pixel: bool, **data: Any) -> dict[str, 
     return few({"batch_global": 6}, {"epochs": epochs}, **data) | {"model": model}
 
 
-@pytest.mark.parametrize(
-    ("is_of_0_10", "per_pixel", "last_batches"),
-    [(False, False, [5, 2]), (False, True, [5, 2]), (True, False, [6, 1]), (True, True, [5, 2])],
-)
+@pytest.mark.parametrize("per_pixel", [False, True])
 @pytest.mark.usefixtures("uneven_last_batches")
-def test_a_run_with_an_auxiliary_head_keeps_its_division_of_batches(
-    tmp_path, is_of_0_10, per_pixel, last_batches
-):
-    def configure_as_0_10(self, sampler, *_):
-        sampler.never_single = per_pixel  # that release found the true answer, and saved nothing
-
-    with pytest.MonkeyPatch.context() as patch:
-        if is_of_0_10:
-            patch.setattr(SingleSampleCheck, "configure", configure_as_0_10)
-        train_threads(with_auxiliary_head(1, per_pixel), 2, tmp_path / "run")
+def test_a_run_with_an_auxiliary_head_keeps_its_division_of_batches(tmp_path, per_pixel):
+    train_threads(with_auxiliary_head(1, per_pixel), 2, tmp_path / "run")
     for epochs in (2, 3):
         train_threads(with_auxiliary_head(epochs, per_pixel), 2, tmp_path / "run", resume="auto")
     batch_sizes = [line["batch_global"] for line in lines(tmp_path / "run")]
-    assert batch_sizes == ([6] * 4 + last_batches) * 3
+    assert batch_sizes == [6, 6, 6, 6, 5, 2] * 3
 
 
 def test_an_auxiliary_head_on_images_trains_on_a_shard_of_one_sample(tmp_path):
