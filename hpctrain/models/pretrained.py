@@ -243,10 +243,11 @@ def _describe_missing_causality(model: Any, spec: Spec) -> str:
     )
 
 
-def may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
+def may_be_causal_language_model(model: Any, n_embeddings: int, *, upcasts: bool = True) -> bool:
     """Return False if a model has no logits for the next token, or sees future tokens.
 
     It tests that the first logits do not depend on the second token; no config tells reliably.
+    `upcasts` must be False for a model whose hooks convert its activations to half precision.
     """
     # A user's own architecture may predict tokens without having a `generate` method.
     lacks_head = package_of(model) == "transformers" and not model.can_generate()
@@ -258,7 +259,8 @@ def may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     # Half precision is too coarse for this test.
     tensors = (*model.parameters(), *model.buffers())
     halves = {t: t.dtype for t in tensors if t.dtype in (torch.float16, torch.bfloat16)}
-    for tensor in halves:
+    tolerance = 1e-4 if upcasts or not halves else 2e-2
+    for tensor in halves if upcasts else ():
         tensor.data = tensor.data.float()
     modes = {part: part.training for part in model.modules()}
     try:
@@ -282,7 +284,7 @@ def may_be_causal_language_model(model: Any, n_embeddings: int) -> bool:
     if not isinstance(logits, torch.Tensor):
         return False
     first, second = logits[:, 0]
-    return bool((first - second).abs().max() <= 1e-4 * first.abs().max())
+    return bool((first - second).abs().max() <= tolerance * first.abs().max())
 
 
 def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:

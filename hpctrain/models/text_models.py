@@ -33,7 +33,8 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets) -> None:
     model = unwrap_peft(module)
     job = samples.form.job
     if job == "classification":
-        has_new_head = len(samples.form.model_classes) != data.spec.n_outputs
+        was_classifier = any("Classification" in name for name in model.config.architectures or ())
+        has_new_head = not was_classifier or len(samples.form.model_classes) != data.spec.n_outputs
         if data.spec.task == "regression" and has_new_head:
             _scale_head(model, torch.tensor(samples.targets_N))
     elif model.config.is_encoder_decoder:
@@ -41,7 +42,7 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets) -> None:
             raise ConfigError(describe_wrong_class(type(model).__name__, "text_to_text"))
     elif job == "text_to_text":
         raise ConfigError(describe_wrong_class(type(model).__name__, job))
-    elif not may_be_causal_language_model(model, data.spec.n_outputs):
+    elif not may_be_causal_language_model(model, data.spec.n_outputs, upcasts=model is module):
         raise ConfigError(
             f"{describe_wrong_class(type(model).__name__, job)}, and name a causal language model "
             "such as GPT-2. An encoder such as BERT sees the answer that it is to predict"

@@ -20,6 +20,7 @@ from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
 from tests.support.data_files import write_cifar
+from tests.support.text_tables import save_models_and_table
 from tests.support.tiny_pretrained import overrides_for, save_tiny_model, save_tiny_resnet
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -85,6 +86,12 @@ def test_config_trains_three_steps(path, tmp_path, request):
         write_houses_and_photos(tmp_path)
         overrides.append(f"data.root={tmp_path}")
         overrides += ["data.side=8", "data.workers=0"] * (run.data.kind == "images")
+    elif run.data.kind == "text_table":
+        save_models_and_table(tmp_path)
+        name, key = ("bert", "inputs") if run.data.targets else ("gpt", "prompt")
+        overrides += [f"data.train={tmp_path / 'lines.jsonl'}", f"data.{key}=line"]
+        overrides += ["data.targets=speaker"] * bool(run.data.targets)
+        overrides.append(f"model.args.pretrained_model_name_or_path={tmp_path / name}")
     elif run.data.kind == "arrays":
         with h5py.File(tmp_path / "ostia_monthly.nc", "w") as file:
             file["surface_temperature"] = np.random.default_rng(0).normal(300, 2, (30, 5, 7))

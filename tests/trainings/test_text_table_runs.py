@@ -83,6 +83,12 @@ def test_the_head_follows_the_classes(name):
     assert saved["problem_type"] == "single_label_classification"
 
 
+@pytest.mark.frameworks("transformers", "peft")
+def test_a_bfloat16_decoder_with_lora_is_found_to_be_causal(capsys):
+    train(make_config("gpt", args={"dtype": "bfloat16"}) | {"lora": {"r": 2}})
+    assert "causality" not in capsys.readouterr().err
+
+
 def test_a_pipeline_predicts_numbers_in_their_unit():
     import transformers
 

@@ -50,10 +50,11 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
     assert comments <= set(text.splitlines())
 
     name = example_dataset_name(run.data)
-    assert (name is None) == (run.data.kind in ("digits", "synthetic", "table", "images", "arrays"))
+    own_files = ("table", "text_table", "images", "arrays")
+    assert (name is None) == (run.data.kind in ("digits", "synthetic", *own_files))
     if run.data.kind == "arrays":
         touch("ostia_monthly.nc")
-    if run.data.kind in ("table", "images"):
+    if run.data.kind in ("table", "text_table", "images"):
         touch(run.data.train)
     if name:
         assert describe_missing_files(run.data).endswith(f"\n  hpctrain data {name}")

@@ -160,7 +160,8 @@ def learned_text(template, chat):
         ),
         (PLAIN_TEMPLATE, " Hi<|end|> Twö<|end|>"),
         (
-            "{% for m in messages %}{{ '[' + m.content + ']' if m.role != 'assistant' else ' ' + m.content + ' <|end|>' }}{% endfor %}",
+            "{% for m in messages %}{{ '[' + m.content + ']' if m.role != 'assistant' "
+            "else ' ' + m.content + ' <|end|>' }}{% endfor %}",
             " Hi <|end|> Twö <|end|>",
         ),
         (CHATML.replace("<|end|>\n", ""), "Hi<|start|>Twö<|end|>"),
