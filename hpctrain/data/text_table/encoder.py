@@ -143,7 +143,7 @@ class TextEncoder:
         parts = []
         is_cut = []
         for batch in _split_by_size(texts, pairs):
-            given = {"text_target" if as_target else "text": texts[batch]}
+            given: dict[str, Any] = {"text_target" if as_target else "text": texts[batch]}
             if pairs:
                 given["text_pair"] = pairs[batch]
             encoded = self._call(**given, max_length=limit, has_types=has_types)

@@ -119,7 +119,7 @@ class TextSamples:
     @property
     def nbytes(self) -> int:
         """Memory used by the tokens and targets, in bytes."""
-        return self.targets_N.nbytes + sum(array.nbytes for array in vars(self.rows).values())
+        return int(sum(array.nbytes for array in (self.targets_N, *vars(self.rows).values())))
 
     def batch(self, indices: np.ndarray, epoch: int) -> tuple[NestedBatch, NestedBatch]:
         inputs = self.rows.take(indices).to_model_inputs(self.form)

@@ -118,7 +118,7 @@ def tokenize_table(
     """
     splits, facts = split_table(config, files, form.model_classes)
     encoded = _encode_splits(config, splits, TextEncoder(config, tokenizer, form))
-    arrays = {}
+    arrays: Arrays = {}
     n_rows = n_cut = n_left_out = longest = 0
     for key, split in splits.items():
         parts, is_cut, has_targets = zip(*encoded.pop(key), strict=True)

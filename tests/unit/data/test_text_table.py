@@ -54,12 +54,15 @@ def split(content, test="", model_classes=(), **keys):
     return split_table(config, files, model_classes)
 
 
-def load(models, name, ranks=1, **keys):
+def load(models, name, node_of=(0,), **keys):
+    """Load a table on ranks with these nodes, and return the last rank's data."""
     config = make_config(name, args={"pretrained_model_name_or_path": str(models / name)}, **keys)
     source = TextTable(**config["data"])
     try:
         return run_threads(
-            ranks, lambda comm: load_text_table(source, *config["model"].values(), comm, RunFiles())
+            len(node_of),
+            lambda comm: load_text_table(source, *config["model"].values(), comm, RunFiles()),
+            node_of=node_of,
         )[-1]
     except RankError as error:
         raise error.__cause__ from None
@@ -227,13 +230,13 @@ def test_batches_are_the_tokenizers_own(models, name):
 def test_rows_without_targets_are_counted_or_refused(models):
     pairs = [("a", "b"), ("a", "b" * 30), ("a" * 30, "b")]
     write_jsonl("t", [{"line": line, "reply": reply} for line, reply in pairs])
-    data = load(models, "gpt", ranks=2, train="t", test="t", max_tokens=24)
+    data = load(models, "gpt", node_of=[0, 1, 1], train="t", test="t", max_tokens=24)
     assert "4 of 6 rows cut" in data.columns
     assert "2 of 6 rows are left out" in data.warnings[0]
     labels = data.train.batch(np.arange(2), 0)[0].tree["labels"]
     assert [make_tokenizer().decode(row[row >= 0]) for row in labels] == [" b<|end|>", " bbbbb"]
     with pytest.raises(DataError, match="none of the 3 training rows has targets left"):
-        load(models, "gpt", ranks=2, train="t", test="t", max_tokens=9)
+        load(models, "gpt", node_of=[0, 1], train="t", test="t", max_tokens=9)
 
 
 @pytest.mark.slow
