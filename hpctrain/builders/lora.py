@@ -19,9 +19,10 @@ from hpctrain.models.hugging_face import is_hf_model, list_new_parameters
 from hpctrain.models.lora import add_lora, train_in_float32
 from hpctrain.models.pretrained import switch_off_kv_cache
 from hpctrain.models.training_modes import switch_hf_models_to_training
-from hpctrain.models.warm_start import has_adapter_weights, load_initial_weights
+from hpctrain.models.warm_start import load_initial_weights, read_weights_file
 from hpctrain.params.frozen_base import FrozenBase
 from hpctrain.runs.base_copy import BASE_DIR, read_base_description
+from hpctrain.runs.saved_model import SavedModel
 
 _PATH = "pretrained_model_name_or_path"
 _SOURCE_ARGUMENTS = (_PATH, "revision", "subfolder", "variant", "gguf_file", "use_safetensors")
@@ -71,17 +72,22 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     is_bfloat16 = model.dtype == torch.bfloat16
 
     # Weights without adapters must be loaded before PiSSA splits them.
-    start = Path(config.start).expanduser() if config.start and not copy else None
-    starts_adapter = start is not None and has_adapter_weights(start)
-    summary = load_initial_weights(model, start) if start and not starts_adapter else ""
+    start = Path(config.start).expanduser()
+    initial = read_weights_file(start) if config.start and not copy else None
+    starts_adapter = any("base_model.model." in name for name in initial or ())
+    summary = ""
+    if initial is not None and not starts_adapter:
+        summary = load_initial_weights(model, start, initial)
     pretrained = model.state_dict(keep_vars=True)
     module: nn.Module = add_lora(
         model, run.lora, config.kind, new_parameters, is_altered=bool(copy)
     )
     if is_bfloat16:
         train_in_float32(module)
-    if start and starts_adapter:
-        summary = load_initial_weights(module, start)
+    if starts_adapter:
+        if start.suffix == ".safetensors":
+            initial = SavedModel.read(start)  # a best model gets the base of its own run
+        summary = load_initial_weights(module, start, initial)
 
     base = _describe_base(module, pretrained, source, new_parameters)
     base.is_from_copy = copy is not None

@@ -74,6 +74,7 @@ def merge_with_saved_config(requested: LoadedConfig, folder: Path) -> LoadedConf
     check_unintended_methods(requested, folder)
     resumed = _with_saved_defaults(requested.run, folder)
     _check_kept_forecast(requested.run, resumed, folder)
+    _check_kept_adapters(resumed, folder)
     return replace(requested, run=resumed)
 
 
@@ -187,6 +188,28 @@ def _check_kept_forecast(requested: Run, resumed: Run, folder: Path) -> None:
             f"this run was trained with {' and '.join(kept)}. Resume it with its own settings "
             f"(hpctrain train --resume {quote(str(folder))}), or give another folder (--out) to "
             "train with the new ones"
+        )
+
+
+def _check_kept_adapters(requested: Run, folder: Path) -> None:
+    """Refuse another [lora] for a resumed run, whose adapters would then mean something else.
+
+    Raises:
+        ConfigError: A key other than the dropout differs.
+    """
+    saved = load_checkpoint_config(folder, config_toml="")
+    if saved is None or not (saved.lora or requested.lora):
+        return
+    changes = [
+        str(change)
+        for change in diff_configs(saved, requested)
+        if change.key.startswith("lora.") and change.key != "lora.lora_dropout"
+    ]
+    if changes:
+        raise ConfigError(
+            f"a resumed run cannot change its adapters ({', '.join(changes)}). Resume it with its "
+            f"own settings (hpctrain train --resume {quote(str(folder))}), or give another folder "
+            "(--out) to train with the new ones"
         )
 
 

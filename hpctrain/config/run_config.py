@@ -149,9 +149,10 @@ class Run(Table):
         is_pretrained = isinstance(self.model, CustomModel) and self.model.uses_from_pretrained
         if self.lora and not is_pretrained:
             raise ValueError(
-                f'[lora] adapts a pretrained Hugging Face model, and model.kind is "{self.model.kind}". '
-                'Name a method such as "transformers:AutoModelForCausalLM.from_pretrained", or '
-                "drop [lora] and call peft.get_peft_model in your model function"
+                "[lora] adapts a pretrained Hugging Face model, and model.kind is "
+                f'"{self.model.kind}". Name a method such as '
+                '"transformers:AutoModelForCausalLM.from_pretrained", or drop [lora] and call '
+                "peft.get_peft_model in your model function"
             )
         require_fit(self.regulariser, self.exchange.gives)
         if self.sync and self.exchange.scope == "world":

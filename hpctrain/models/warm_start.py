@@ -17,7 +17,9 @@ from hpctrain.state import strip_wrapper_prefixes
 _MAX_LISTED_NAMES = 3
 
 
-def load_initial_weights(module: nn.Module, path: Path) -> str:
+def load_initial_weights(
+    module: nn.Module, path: Path, tensors: dict[str, Tensor] | None = None
+) -> str:
     """Copy the tensors of a weights file that match by name and shape into a module.
 
     Names may have DDP's prefix "module." and `torch.compile`'s "_orig_mod.". A transformers model
@@ -26,6 +28,7 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     Args:
         module: The model whose tensors are overwritten.
         path: A safetensors file, or one written by `torch.save(module.state_dict(), path)`.
+        tensors: The file's tensors, if the caller has read them.
 
     Returns:
         A human-readable summary of the loaded, missing and unused tensors.
@@ -36,7 +39,8 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     """
     entries = unwrapped_state_dict(module)
     state = {name: value for name, value in entries.items() if isinstance(value, Tensor)}
-    plain = {strip_wrapper_prefixes(n): value for n, value in _read_weights_file(path).items()}
+    tensors = tensors or read_weights_file(path)
+    plain = {strip_wrapper_prefixes(name): value for name, value in tensors.items()}
     saved: dict[str, Tensor] = {}
     for name, value in plain.items():
         # DDP's prefix is removed, unless the model really has a submodule called "module".
@@ -76,12 +80,7 @@ def load_initial_weights(module: nn.Module, path: Path) -> str:
     return text
 
 
-def has_adapter_weights(path: Path) -> bool:
-    """Return True if a weights file has the tensor names of a peft model."""
-    return any("base_model.model." in name for name in _read_weights_file(path))
-
-
-def _read_weights_file(path: Path) -> dict[str, Tensor]:
+def read_weights_file(path: Path) -> dict[str, Tensor]:
     """Load a safetensors or `torch.save` file on the CPU, without executing any code from it."""
     if not path.is_file():
         raise DataError(f'model.start = "{path}": there is no such file')

@@ -55,8 +55,9 @@ class SavedModel(dict[str, Tensor]):
         """
         state = unwrapped_state_dict(module)
         base = None if with_base else find_frozen_base(module)
-        for key in base.omitted if base else ():
-            del state[key]
+        if base:
+            for key in base.omitted:
+                del state[key]
         saved = cls({n: _copy_to_host(t) for n, t in state.items() if isinstance(t, Tensor)})
         if extra := {name: value for name, value in state.items() if name not in saved}:
             # The checkpoints have already warned of a value that cannot be saved.

@@ -167,6 +167,8 @@ def test_a_resume_takes_the_same_base_from_anywhere_and_refuses_another():
     safetensors.torch.save_file(weights, "other/model.safetensors", {"format": "pt"})
     with pytest.raises(ConfigError, match="trained on another base model"):
         train(pretrained("CausalLM", "other"))
+    with pytest.raises(ConfigError, match="lora.lora_alpha 8 -> 4"):
+        train(lora={"r": 2, "lora_alpha": 4})
 
     Path("run/lora_base/model.safetensors").write_bytes(b"purged")
     with pytest.raises(DataError, match="hpctrain train --resume run"):
@@ -191,11 +193,11 @@ def test_model_start_takes_a_plain_model_or_an_earlier_lora_run():
     still = {"base": 1e-30}
     pissa = {"init_lora_weights": "pissa", "r": 2}
     train(BERT, LABELED, out="full", lora=None)
-    train(BERT, LABELED, out="adapted", lora=pissa)
-    for run, file in ("full", "model"), ("adapted", "model"):
-        model = BERT | {"start": f"{run}/{file}.safetensors"}
-        train(model, LABELED, out=f"after-{run}", lora=pissa, lr=still)
-        assert_adapter_loads(f"after-{run}", "SequenceClassification", hpctrain.load(run))
+    trained = hpctrain.load("full")
+    chain = {"full/model": "second", "second/best": "third", "third/model": "fourth"}
+    for file, out in chain.items():
+        train(BERT | {"start": f"{file}.safetensors"}, LABELED, out=out, lora=pissa, lr=still)
+        assert_adapter_loads(out, "SequenceClassification", trained)
 
 
 def test_a_model_that_peft_does_not_know_gets_adapters_on_all_linear_layers(monkeypatch):
