@@ -15,6 +15,7 @@ from hpctrain.analysis.plan.forecast import CPU_FLOPS, GPU_FLOPS
 from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.builders.models import build_module
 from hpctrain.config.loader import LoadedConfig
+from hpctrain.data.loading.nested_batch import NestedBatch
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.models.loss import per_sample_loss
@@ -86,6 +87,12 @@ def _count_operations(module: nn.Module, data: DataSets) -> float:
     """Return the floating-point operations of the forward and backward pass, per sample."""
     indices = np.zeros(2, np.int64)
     inputs, targets = (part.to("meta") for part in data.train.batch(indices, 0))
+    if data.spec.by_name and isinstance(inputs, NestedBatch):
+        # Transformers reads a mask's values, which meta tensors lack. Without a mask or a cache,
+        # it reads those of the positions instead.
+        inputs.tree.pop("attention_mask", None)
+        if getattr(getattr(module, "config", None), "use_cache", False):
+            inputs.tree["use_cache"] = True
     with FlopCounterMode(display=False) as counter:
         per_sample_loss(module, data.spec, inputs, targets)
     # The backward pass takes about twice the operations of the forward pass.
