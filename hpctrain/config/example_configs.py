@@ -25,10 +25,8 @@ STARTING_POINTS = {
     "csv-table": "predict one column of your CSV or Parquet file",
     "fields": "forecast a field of your NetCDF, HDF5 or Zarr files with a U-Net",
     "image-folder": "classify your images, in one folder for each class",
-    "image-folder-resnet50": "fine-tune a pretrained ResNet-50 on your images",
     "text-classification": "fine-tune a pretrained model to classify the texts of your table",
     "instruction-tuning": "teach a pretrained language model your answers, with LoRA",
-    "shakespeare-distilgpt2": "fine-tune a pretrained language model",
     "gpt-many-nodes": "train a transformer on a slow network, with OrthoLoCo",
 }
 """The purpose of each example that is listed by default, most important examples first."""

@@ -260,8 +260,9 @@ def may_be_causal_language_model(model: Any, n_embeddings: int, *, upcasts: bool
     tensors = (*model.parameters(), *model.buffers())
     halves = {t: t.dtype for t in tensors if t.dtype in (torch.float16, torch.bfloat16)}
     tolerance = 1e-4 if upcasts or not halves else 2e-2
-    for tensor in halves if upcasts else ():
-        tensor.data = tensor.data.float()
+    if upcasts:
+        for tensor in halves:
+            tensor.data = tensor.data.float()
     modes = {part: part.training for part in model.modules()}
     try:
         with torch.no_grad():

@@ -45,7 +45,8 @@ def compute_key(
     )
     digest = hashlib.sha256(json.dumps(settings, sort_keys=True, default=str).encode())
     for key, path in files.items():
-        for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
+        parts = sorted(path.rglob("*")) if path.is_dir() else [path]
+        for file in parts:
             if file.is_file():
                 # In a Parquet folder, the names of the subfolders can be values of a column.
                 digest.update(f"\0{key} {file.relative_to(path)!a}\0".encode())
