@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors import safe_open
 
 from hpctrain.errors import UsageError
 from hpctrain.models.hugging_face import list_new_parameters, package_of, unwrap_peft
+from hpctrain.params.dtensor import is_dtensor
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.runs.base_copy import BASE_DIR, BASE_WEIGHTS_FILE, export_base_copy
@@ -35,9 +41,17 @@ def has_adapter(module: Any) -> bool:
 def save_adapter_config(module: Any, folder: Path) -> None:
     """Save an adapter's config, and the names of the tensors that peft saves for it."""
     adapter, *others = module.peft_config
-    state = unwrapped_state_dict(module)
+    # peft would gather a sharded tensor, which one rank cannot do alone. Only its name is needed.
+    state = {
+        name: torch.zeros(1, 1) if is_dtensor(tensor) else tensor
+        for name, tensor in unwrapped_state_dict(module).items()
+    }
     name_by_id = {id(tensor): name for name, tensor in state.items()}
-    selected = import_module("peft").get_peft_model_state_dict(module, state, adapter)
+    embeddings = _is_vocabulary_resized(module, adapter) or "auto"
+    with _peft_offline():
+        selected = import_module("peft").get_peft_model_state_dict(
+            module, state, adapter, save_embedding_layers=embeddings
+        )
     # peft's files have this prefix also for a model that `add_adapter` has left unwrapped.
     prefix = "base_model.model." if unwrap_peft(module) is module else ""
     names = {
@@ -56,7 +70,8 @@ def save_adapter_config(module: Any, folder: Path) -> None:
     # Only the model's `save_pretrained` writes a complete adapter config. It also writes the
     # untrained weights, which are deleted again.
     untrained = folder / "untrained"
-    module.save_pretrained(untrained)
+    with _peft_offline():
+        module.save_pretrained(untrained, state_dict=state)
     next(untrained.rglob(ADAPTER_CONFIG_FILE)).replace(folder / ADAPTER_CONFIG_FILE)
     shutil.rmtree(untrained)
     write_atomic(folder / ADAPTER_NAMES_FILE, json.dumps(names).encode())
@@ -65,7 +80,8 @@ def save_adapter_config(module: Any, folder: Path) -> None:
     missing = [
         name
         for name, parameter in module.named_parameters()
-        if parameter.requires_grad and parameter.data_ptr() not in saved
+        if parameter.requires_grad
+        and state.get(strip_wrapper_prefixes(name), parameter).data_ptr() not in saved
     ]
     if missing:
         raise UsageError(  # from_pretrained would load another model than the trained one
@@ -80,6 +96,35 @@ def save_adapter_config(module: Any, folder: Path) -> None:
         write_atomic(folder / _MODEL_CONFIG_FILE, json.dumps(config, indent=2).encode())
         if generation_config := getattr(module, "generation_config", None):
             generation_config.to_json_file(folder / "generation_config.json")
+
+
+@contextmanager
+def _peft_offline() -> Iterator[None]:
+    """Keep peft from asking the hub for the base's config, which stalls a node without internet."""
+    before = os.environ.get("HF_HUB_OFFLINE")
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    try:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Could not find a config file")
+            yield
+    finally:
+        if before is None:
+            del os.environ["HF_HUB_OFFLINE"]
+        else:
+            os.environ["HF_HUB_OFFLINE"] = before
+
+
+def _is_vocabulary_resized(module: Any, adapter: str) -> bool:
+    """Return True if the vocabulary's size is not that of the base's config on this machine."""
+    config = getattr(module, "config", None)
+    source = module.peft_config[adapter].base_model_name_or_path
+    if config is None or not source or not hasattr(config, "vocab_size"):
+        return False
+    try:
+        original, _ = type(config).get_config_dict(source, local_files_only=True)
+    except OSError:  # peft also takes a vocabulary that it cannot compare to be unchanged
+        return False
+    return bool(original.get("vocab_size", config.vocab_size) != config.vocab_size)
 
 
 def _list_new_frozen_parameters(module: Any) -> list[str]:

@@ -108,6 +108,24 @@ def test_a_model_of_a_plain_loop_is_exported_too(base, tmp_path):
     assert torch.equal(load_classifier(tmp_path / "export")(TOKENS).logits, model(TOKENS).logits)
 
 
+def test_an_adapter_keeps_added_tokens_without_asking_the_hub(base, tmp_path, monkeypatch):
+    import peft
+
+    asked = []
+    monkeypatch.delenv("HF_HUB_OFFLINE", raising=False)
+    monkeypatch.setattr(peft.utils.other, "file_exists", lambda *names: asked.append(names))
+    for name, source in ("local", str(base)), ("remote", "nobody/nothing"):
+        model = load_classifier(base)
+        model.resize_token_embeddings(20)
+        model = peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS"))
+        model.peft_config["default"].base_model_name_or_path = source
+        run(loop, model, tmp_path / name)
+    assert asked == []
+    export(tmp_path / "local", f"{tmp_path}/export/")
+    tensors = load_file(tmp_path / "export" / "adapter_model.safetensors")
+    assert any("word_embeddings" in name for name in tensors)
+
+
 def test_a_script_trains_although_the_files_cannot_be_made(base, tmp_path, monkeypatch):
     model = load_classifier(base)
     monkeypatch.setattr(type(model.config), "save_pretrained", lambda *_: 1 / 0)
