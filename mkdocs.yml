@@ -37,6 +37,7 @@ nav:
   - Configurations:
       - Configuration files: guides/configuration.md
       - Datasets and models: guides/data-and-models.md
+      - Fine-tuning: guides/fine-tuning.md
       - Scientific data: guides/scientific-data.md
   - Python scripts:
       - Training scripts: guides/training-scripts.md

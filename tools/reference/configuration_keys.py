@@ -28,7 +28,7 @@ The spellings `[optimiser]`, `[[regulariser]]` and `"quantise"` are equivalent t
 SECTIONS = {
     "data": ("The training and validation data", "guides/data-and-models"),
     "model": ("The model architecture and its initial weights", "guides/data-and-models"),
-    "lora": ("Low-rank adapters for a pretrained model", "guides/data-and-models"),
+    "lora": ("Low-rank adapters for a pretrained model", "guides/fine-tuning"),
     "optimiser": ("The optimizer and gradient clipping", "guides/configuration"),
     "lr": ("The learning rate, its warm-up and its schedule", "guides/configuration"),
     "batch": ("The batch size and gradient accumulation", "methods/adaptive-batch-size"),

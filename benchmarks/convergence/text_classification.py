@@ -1,0 +1,180 @@
+"""Time a fine-tuning of MiniLM on a text table, beside the Hugging Face Trainer.
+
+    python -m benchmarks.convergence.text_classification train --nodes 2 --seed 1
+    python -m benchmarks.convergence.text_classification train --nodes 1 --seed 1
+    python -m benchmarks.convergence.text_classification table
+
+The model learns the author of a sentence of the novels, for one epoch on two ranks. Both programs
+have the Trainer's default optimizer, schedule and batch size, the same initial head, and the same
+batches. hpctrain uses top-k's defaults on two nodes at 1 Gbit/s, and no compression on one node.
+
+Each time covers a whole command. If hpctrain ends above the Trainer's validation loss, it starts
+again with a longer schedule, and the time of the first command that reaches that loss counts.
+`train` needs root, two idle cores, `transformers`, and the novels in $HPCTRAIN_DATA.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import lzma
+import os
+import re
+import time
+from pathlib import Path
+
+import pandas as pd
+import torch
+
+from benchmarks.convergence.virtual_cluster import start_cluster
+from benchmarks.convergence.whole_runs import ROOT, read_results, store_result
+from benchmarks.faults.harness.results_file import markdown_table
+from benchmarks.speed.harness import python_module, train_command
+from benchmarks.speed.real_model_step import REUSE_MEMORY, VARIABLES
+from hpctrain.data.loading.sampler import GlobalBatchSampler
+from tests.cluster.cluster import Cluster
+
+LOG = ROOT / "benchmarks/results/text_classification.jsonl"
+REPOSITORY = "sentence-transformers/all-MiniLM-L6-v2"
+RANKS = 2
+TRAINING_ROWS = 3200
+VALIDATION_ROWS = 640
+EPOCHS = (1.0, 1.1, 1.25, 1.5, 2.0)
+"""The lengths that hpctrain tries, in this order."""
+CONFIG = """
+[data]
+kind = "text_table"
+train = "train.csv"
+test = "test.csv"
+inputs = "sentence"
+targets = "author"
+
+[model]
+kind = "transformers:AutoModelForSequenceClassification.from_pretrained"
+args = { pretrained_model_name_or_path = "base" }
+
+[optimizer]
+kind = "adamw"
+weight_decay = 0.0
+clip_norm = 1.0
+
+[lr]
+base = 5e-5
+schedule = "wsd"
+decay_fraction = 1.0
+
+[batch]
+batch_global = 16
+
+[evaluate]
+every_epochs = 0.0
+"""
+
+
+def read_sentences() -> pd.DataFrame:
+    """Return the novels' sentences of 40 to 400 characters, each with its author."""
+    folder = Path(os.environ["HPCTRAIN_DATA"], "text")
+    text = lzma.decompress((folder / "novels-train.txt.xz").read_bytes()).decode()
+    rows = []
+    start = 0
+    for line in (folder / "novels-list.txt").read_text().splitlines():
+        part, length, title = line.split("\t")
+        if part == "train":
+            book = " ".join(text[start : start + int(length)].split())
+            start += int(length) + len("\n\n")
+            sentences = re.split(r"(?<=[a-z]{3}[.!?]) ", book)
+            rows += [(s, title.partition("/")[0]) for s in sentences if 40 <= len(s) <= 400]
+    return pd.DataFrame(rows, columns=["sentence", "author"])
+
+
+def write_task(folder: Path, seed: int) -> None:
+    """Write the tables, the configuration, and the pretrained model with a new head."""
+    import transformers
+
+    table = read_sentences().sample(TRAINING_ROWS + VALIDATION_ROWS, random_state=0)
+    train, test = table[:TRAINING_ROWS], table[TRAINING_ROWS:]
+    order = GlobalBatchSampler(len(train), seed, 0, 1).next_batch_indices(len(train)).indices
+    train.to_csv(folder / "train.csv", index=False)
+    train.iloc[order].to_csv(folder / "ordered.csv", index=False)
+    test.to_csv(folder / "test.csv", index=False)
+    (folder / "config.toml").write_text(CONFIG)
+
+    torch.manual_seed(seed)
+    authors = sorted(set(train["author"]))
+    model = transformers.AutoModelForSequenceClassification.from_pretrained(
+        REPOSITORY,
+        id2label=dict(enumerate(authors)),
+        label2id={author: index for index, author in enumerate(authors)},
+    )
+    model.save_pretrained(folder / "base")
+    transformers.AutoTokenizer.from_pretrained(REPOSITORY).save_pretrained(folder / "base")
+
+
+def time_command(cluster: Cluster, folder: Path, command: list[str]) -> float:
+    """Run a command on two ranks, and return the seconds from its launch to its exit."""
+    variables = [*VARIABLES, f"MASTER_ADDR={cluster.plan.address('node1')}"]
+    per_node = RANKS // len(cluster.plan.names)
+    began_s = time.perf_counter()
+    output = cluster.run(
+        ["env", *variables, *command], ranks=RANKS, per_node=per_node, timeout_s=1200, cwd=folder
+    )
+    seconds = time.perf_counter() - began_s
+    print(output)
+    return seconds
+
+
+def compare(nodes: int, seed: int) -> None:
+    """Run the Trainer, and then hpctrain until it reaches the Trainer's loss. Store each run."""
+    with start_cluster(nodes, rate="1gbit") as (cluster, folder):
+        write_task(folder, seed)
+        case = {"nodes": nodes, "seed": seed}
+
+        # hpctrain tells glibc by itself to reuse freed memory, so the Trainer gets that too.
+        peer = [*REUSE_MEMORY, *python_module(f"{__package__}.peers.trainer_peer")]
+        seconds = time_command(cluster, folder, peer)
+        target = json.loads((folder / "trainer.json").read_text())
+        store_result(LOG, case | {"method": "Trainer", "seconds": seconds} | target)
+
+        for epochs in EPOCHS:
+            out = folder / f"epochs-{epochs}"
+            settings = [f"seed={seed}", f"train.epochs={epochs}"]
+            if nodes > 1:
+                settings.append('exchange.kind="topk"')
+            seconds = time_command(cluster, folder, train_command("config.toml", out, settings))
+            rows = read_results(out / "metrics.jsonl")
+            final = [row for row in rows if row["kind"] == "eval"][-1]
+            result = {"seconds": seconds, "loss": final["loss"], "steps": final["step"]}
+            store_result(LOG, case | {"method": "hpctrain"} | result)
+            if final["loss"] <= target["loss"]:
+                return
+
+
+def format_table() -> str:
+    """Return every stored run, with its time over that of the Trainer's run before it."""
+    rows = []
+    for run in read_results(LOG):
+        if run["method"] == "Trainer":
+            trainer_s = run["seconds"]
+        cells = [run["nodes"], run["seed"], run["method"], run["steps"], f"{run['loss']:.3f}"]
+        rows.append(
+            [*map(str, cells), f"{run['seconds']:.0f}", f"{run['seconds'] / trainer_s:.2f}"]
+        )
+    return markdown_table(["Nodes", "Seed", "Program", "Steps", "Loss", "Seconds", "Ratio"], rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("table")
+    train = commands.add_parser("train")
+    train.add_argument("--nodes", type=int, choices=(1, 2), required=True)
+    train.add_argument("--seed", type=int, default=1)
+    args = parser.parse_args()
+    if args.command == "train":
+        compare(args.nodes, args.seed)
+    else:
+        print(format_table())
+
+
+if __name__ == "__main__":
+    main()
