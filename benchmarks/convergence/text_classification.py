@@ -1,16 +1,16 @@
 """Time a fine-tuning of MiniLM on a text table, beside the Hugging Face Trainer.
 
-    python -m benchmarks.convergence.text_classification train --nodes 2 --seed 1
-    python -m benchmarks.convergence.text_classification train --nodes 1 --seed 1
+    python -m benchmarks.convergence.text_classification trainer --nodes 2
+    python -m benchmarks.convergence.text_classification hpctrain --nodes 2 --epochs 1.5
     python -m benchmarks.convergence.text_classification table
 
 The model learns the author of a sentence of the novels, for one epoch on two ranks. Both programs
 have the Trainer's default optimizer, schedule and batch size, the same initial head, and the same
 batches. hpctrain uses top-k's defaults on two nodes at 1 Gbit/s, and no compression on one node.
 
-Each time covers a whole command. If hpctrain ends above the Trainer's validation loss, it starts
-again with a longer schedule, and the time of the first command that reaches that loss counts.
-`train` needs root, two idle cores, `transformers`, and the novels in $HPCTRAIN_DATA.
+Each time covers a whole command. If hpctrain ends above the Trainer's validation loss, run it again
+with more epochs. The runs need root, two idle cores, `transformers`, and the novels in
+$HPCTRAIN_DATA.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ import pandas as pd
 import torch
 
 from benchmarks.convergence.virtual_cluster import start_cluster
-from benchmarks.convergence.whole_runs import ROOT, read_results, store_result
+from benchmarks.convergence.whole_runs import ROOT, Result, read_results, store_result
 from benchmarks.faults.harness.results_file import markdown_table
 from benchmarks.speed.harness import python_module, train_command
 from benchmarks.speed.real_model_step import REUSE_MEMORY, VARIABLES
@@ -39,8 +39,6 @@ REPOSITORY = "sentence-transformers/all-MiniLM-L6-v2"
 RANKS = 2
 TRAINING_ROWS = 3200
 VALIDATION_ROWS = 640
-EPOCHS = (1.0, 1.1, 1.25, 1.5, 2.0)
-"""The lengths that hpctrain tries, in this order."""
 CONFIG = """
 [data]
 kind = "text_table"
@@ -123,57 +121,55 @@ def time_command(cluster: Cluster, folder: Path, command: list[str]) -> float:
     return seconds
 
 
-def compare(nodes: int, seed: int) -> None:
-    """Run the Trainer, and then hpctrain until it reaches the Trainer's loss. Store each run."""
-    with start_cluster(nodes, rate="1gbit") as (cluster, folder):
-        write_task(folder, seed)
-        case = {"nodes": nodes, "seed": seed}
+def run_trainer(cluster: Cluster, folder: Path) -> Result:
+    """Return the seconds, the steps and the validation loss of the Trainer."""
+    # hpctrain tells glibc by itself to reuse freed memory, so the Trainer gets that too.
+    command = [*REUSE_MEMORY, *python_module(f"{__package__}.peers.trainer_peer")]
+    seconds = time_command(cluster, folder, command)
+    result = json.loads((folder / "trainer.json").read_text())
+    return {"method": "Trainer", "seconds": seconds} | result
 
-        # hpctrain tells glibc by itself to reuse freed memory, so the Trainer gets that too.
-        peer = [*REUSE_MEMORY, *python_module(f"{__package__}.peers.trainer_peer")]
-        seconds = time_command(cluster, folder, peer)
-        target = json.loads((folder / "trainer.json").read_text())
-        store_result(LOG, case | {"method": "Trainer", "seconds": seconds} | target)
 
-        for epochs in EPOCHS:
-            out = folder / f"epochs-{epochs}"
-            settings = [f"seed={seed}", f"train.epochs={epochs}"]
-            if nodes > 1:
-                settings.append('exchange.kind="topk"')
-            seconds = time_command(cluster, folder, train_command("config.toml", out, settings))
-            rows = read_results(out / "metrics.jsonl")
-            final = [row for row in rows if row["kind"] == "eval"][-1]
-            result = {"seconds": seconds, "loss": final["loss"], "steps": final["step"]}
-            store_result(LOG, case | {"method": "hpctrain"} | result)
-            if final["loss"] <= target["loss"]:
-                return
+def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float) -> Result:
+    """Return the seconds, the steps and the validation loss of `hpctrain train`."""
+    settings = [f"seed={seed}", f"train.epochs={epochs}"]
+    if len(cluster.plan.names) > 1:
+        settings.append('exchange.kind="topk"')
+    seconds = time_command(cluster, folder, train_command("config.toml", "run", settings))
+    rows = read_results(folder / "run/metrics.jsonl")
+    final = [row for row in rows if row["kind"] == "eval"][-1]
+    return {"method": "hpctrain", "seconds": seconds, "loss": final["loss"], "steps": final["step"]}
 
 
 def format_table() -> str:
-    """Return every stored run, with its time over that of the Trainer's run before it."""
+    """Return every stored run, with its time over the Trainer's on the same nodes and seed."""
+    runs = sorted(read_results(LOG), key=lambda run: -run["nodes"])
+    peers = {(run["nodes"], run["seed"]): run for run in runs if run["method"] == "Trainer"}
     rows = []
-    for run in read_results(LOG):
-        if run["method"] == "Trainer":
-            trainer_s = run["seconds"]
-        cells = [run["nodes"], run["seed"], run["method"], run["steps"], f"{run['loss']:.3f}"]
-        rows.append(
-            [*map(str, cells), f"{run['seconds']:.0f}", f"{run['seconds'] / trainer_s:.2f}"]
-        )
-    return markdown_table(["Nodes", "Seed", "Program", "Steps", "Loss", "Seconds", "Ratio"], rows)
+    for run in runs:
+        ratio = run["seconds"] / peers[run["nodes"], run["seed"]]["seconds"]
+        setup = [str(run["nodes"]), run["method"], str(run["steps"])]
+        rows.append([*setup, f"{run['loss']:.3f}", f"{run['seconds']:.0f} s", f"{ratio:.2f}"])
+    return markdown_table(["Nodes", "Program", "Steps", "Final loss", "Time", "Ratio"], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("table")
-    train = commands.add_parser("train")
-    train.add_argument("--nodes", type=int, choices=(1, 2), required=True)
-    train.add_argument("--seed", type=int, default=1)
+    parser.add_argument("command", choices=("trainer", "hpctrain", "table"))
+    parser.add_argument("--nodes", type=int, choices=(1, 2), default=2)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--epochs", type=float, default=1.0, help="of hpctrain")
     args = parser.parse_args()
-    if args.command == "train":
-        compare(args.nodes, args.seed)
-    else:
+    if args.command == "table":
         print(format_table())
+        return
+    with start_cluster(args.nodes, rate="1gbit") as (cluster, folder):
+        write_task(folder, args.seed)
+        if args.command == "trainer":
+            result = run_trainer(cluster, folder)
+        else:
+            result = run_hpctrain(cluster, folder, args.seed, args.epochs)
+    store_result(LOG, {"nodes": args.nodes, "seed": args.seed} | result)
 
 
 if __name__ == "__main__":

@@ -45,6 +45,8 @@ def main() -> None:
         processing_class=tokenizer,
     )
     steps = trainer.train().global_step
+    # With this default, Transformers 5.27 reports a classifier's loss times the number of ranks.
+    trainer.args.average_tokens_across_devices = False
     loss = trainer.evaluate()["eval_loss"]
     trainer.save_model()
     if trainer.is_world_process_zero():
