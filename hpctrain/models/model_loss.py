@@ -127,7 +127,9 @@ def _find_class_labels(model: Any, arguments: Arguments) -> Tensor | None:
     labels = arguments.get("labels")
     if not isinstance(labels, Tensor) or labels.is_floating_point() or _find_ctc_reduction(model):
         return None
-    return labels[:, 1:] if model is not None and shifts_labels(model) else labels
+    # A user's module may classify whole texts with a language model inside it.
+    is_shifted = labels.ndim == 2 and model is not None and shifts_labels(model)
+    return labels[:, 1:] if is_shifted else labels
 
 
 def _count_correct(model: Any, arguments: Arguments, logits: Any) -> Tensor | None:

@@ -26,13 +26,21 @@ from hpctrain.data.loading.named_items import (
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError
-from hpctrain.models.hugging_face import is_hf_model, package_of, unwrap_peft
+from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
 from hpctrain.models.model_loss import is_decoder, shifts_labels
 
 _TRIAL_ITEMS = 64
 """The number of evenly spaced items whose labels and lengths are examined."""
 _MASK_TRIAL_ITEMS = 1024
 """The same for masks, of which only a few may have padding."""
+_UNSHIFTED = (
+    "the targets are copies of the input tokens at the same positions, and nothing shifts them, so "
+    "the model would learn to repeat its input"
+)
+_UNMASKED = (
+    "the items have an attention_mask that data.inputs leaves out, so the model would attend to "
+    "the padding"
+)
 _BY_NAME = (
     "Remove data.inputs, data.targets and data.task, and let the items be dictionaries with "
     "input_ids, attention_mask and labels. The model then gets them by name, and computes its loss"
@@ -124,16 +132,60 @@ def describe_wrong_pairs(module: nn.Module, data: DataSets) -> str:
         return ""
     with temporary_seed(0):
         if is_decoder(model) and _has_unshifted_targets(data):
-            return (
-                "the targets are copies of the input tokens at the same positions, and nothing "
-                f"shifts them, so the model would learn to repeat its input. {_BY_NAME}"
-            )
+            return f"{_UNSHIFTED}. {_BY_NAME}"
         if _drops_needed_mask(model, train.dataset):
-            return (
-                "the items have an attention_mask that data.inputs leaves out, so the model would "
-                f"attend to the padding. {_BY_NAME}"
-            )
+            return f"{_UNMASKED}. {_BY_NAME}"
     return ""
+
+
+def watch_wrapped_model(module: nn.Module, data: DataSets) -> None:
+    """Let a user's module raise `ConfigError` in its first pass if it trains wrongly on pairs.
+
+    Only a pass shows whether it shifts the logits of the Hugging Face model inside it, or gives
+    that model a mask. Nothing is watched unless the data need one of the two. Local.
+    """
+    train = data.train
+    models = find_hf_models(module)
+    if len(models) != 1 or is_hf_model(module) or hasattr(module, "per_sample_loss"):
+        return
+    if not isinstance(train, TorchDatasetAdapter):
+        return
+    model = unwrap_peft(models[0])
+    with temporary_seed(0):
+        needs_shift = is_decoder(model) and _has_unshifted_targets(data)
+        needs_mask = _drops_needed_mask(model, train.dataset)
+    if not (needs_shift or needs_mask):
+        return
+    calls: list[Any] = []
+
+    def check(_: nn.Module, inputs: Any, outputs: Any) -> None:
+        while calls:
+            args, kwargs, returned = calls.pop()
+            if (args[0] if args else kwargs.get(model.main_input_name)) is not inputs[0]:
+                continue
+            if needs_shift and _have_equal_logits(outputs, returned):
+                raise ConfigError(
+                    f"{_UNSHIFTED}. Let your data function return tokens[:-1] as the input and "
+                    "labels[1:] as the target"
+                )
+            if needs_mask and len(args) < 2 and kwargs.get("attention_mask") is None:
+                raise ConfigError(
+                    f"{_UNMASKED}. In your module's forward, give {type(model).__name__} "
+                    "attention_mask=(input_ids != pad_token_id)"
+                )
+        for hook in hooks:
+            hook.remove()
+
+    hooks = [
+        models[0].register_forward_hook(lambda _, *call: calls.append(call), with_kwargs=True),
+        module.register_forward_hook(check),
+    ]
+
+
+def _have_equal_logits(first: Any, second: Any) -> bool:
+    first, second = (getattr(outputs, "logits", outputs) for outputs in (first, second))
+    are_tensors = isinstance(first, Tensor) and isinstance(second, Tensor)
+    return are_tensors and first.equal(second.to(first))
 
 
 def _lacks_custom_loss(module: nn.Module) -> bool:
@@ -242,34 +294,39 @@ def _find_common_length(arguments: ModelArguments, *splits: TorchDatasetAdapter)
     return max(read_lengths(None)) if len(set(read_lengths(_TRIAL_ITEMS))) > 1 else 0
 
 
-def _are_copies(tokens_BT: Any, labels_BT: Any, shift: int = 0) -> bool:
-    """Return True if every label that counts is the token `shift` positions after it."""
-    is_comparable = isinstance(tokens_BT, Tensor) and isinstance(labels_BT, Tensor)
-    if not (is_comparable and tokens_BT.ndim == 2 and tokens_BT.shape == labels_BT.shape):
-        return False
-    labels_BT = labels_BT[:, : labels_BT.shape[1] - shift]
-    return bool(((labels_BT == tokens_BT[:, shift:]) | (labels_BT < 0)).all())
-
-
-def _find_shifts(pairs: list[tuple[Any, Any]]) -> list[int]:
-    """Return which of the shifts 0 and 1 turn the tokens of all pairs into their labels."""
-    return [shift for shift in (0, 1) if all(_are_copies(*pair, shift) for pair in pairs)]
+def _find_shift(pairs: list[tuple[Any, Any]], ignored: int = IGNORED_LABEL) -> int | None:
+    """Return 0 if the labels are the tokens, 1 if they are the next tokens, and else None."""
+    is_same: list[bool] = []
+    is_next: list[bool] = []
+    for tokens, labels in pairs:
+        is_comparable = isinstance(tokens, Tensor) and isinstance(labels, Tensor)
+        if not (is_comparable and tokens.ndim == 2 and tokens.shape == labels.shape):
+            return None
+        for tokens_T, labels_T in zip(tokens, labels, strict=True):
+            [counted] = ((labels_T >= 0) & (labels_T != ignored)).nonzero(as_tuple=True)
+            is_same += (labels_T[counted] == tokens_T[counted]).tolist()
+            # The input need not hold the token that the last label names.
+            is_next += (labels_T[counted[:-1]] == tokens_T[counted[:-1] + 1]).tolist()
+    if not all(is_same):
+        return 1 if all(is_next) else None
+    fits_both = not is_same or (is_next and all(is_next))
+    return None if fits_both else 0
 
 
 def _has_unshifted_targets(data: DataSets) -> bool:
     """Return True if the targets of (input, target) pairs are the input tokens themselves."""
-
-    def without_ignored(tokens: Any, targets: Any) -> tuple[Any, Any]:
-        if isinstance(targets, Tensor) and data.spec.ignore_index is not None:
-            targets = targets.masked_fill(targets == data.spec.ignore_index, IGNORED_LABEL)
-        return tokens, targets
-
-    train: Any = data.train
-    if not data.first_batch or not _are_copies(*without_ignored(*data.first_batch)):
+    ignored = IGNORED_LABEL if data.spec.ignore_index is None else data.spec.ignore_index
+    if data.spec.task != "language" or not data.first_batch:
         return False
+    tokens, targets = data.first_batch
+    assert isinstance(tokens, Tensor)
+    assert isinstance(targets, Tensor)
+    if tokens.shape != targets.shape or ((targets != tokens) & (targets != ignored)).any():
+        return False
+    train: Any = data.train
     rows = _spread_rows(len(train.dataset), _TRIAL_ITEMS).tolist()
-    pairs = [without_ignored(*train.reader.read_batch(train.dataset, [row])) for row in rows]
-    return _find_shifts(pairs) == [0]
+    pairs = [train.reader.read_batch(train.dataset, [row]) for row in rows]
+    return _find_shift(pairs, ignored) == 0
 
 
 def _check_named_labels(model: Any, samples: TorchDatasetAdapter) -> None:
@@ -287,10 +344,10 @@ def _check_named_labels(model: Any, samples: TorchDatasetAdapter) -> None:
                 f"{type(model).__name__}, input_ids hold the prompt and the answer, and labels are "
                 f"a copy of them with {IGNORED_LABEL} on the prompt"
             )
-    shifts = _find_shifts(pairs)
-    if shifts == [0] and not shifts_labels(model):
+    shift = _find_shift(pairs)
+    if shift == 0 and not shifts_labels(model):
         raise ConfigError(_describe_missing_shift(model))
-    if shifts == [1] and shifts_labels(model):
+    if shift == 1 and shifts_labels(model):
         raise ConfigError(
             f"the labels are already shifted to the next token, and {type(model).__name__} would "
             'shift them again. Make them a copy of input_ids, or add inputs = "input_ids", '

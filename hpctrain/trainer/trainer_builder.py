@@ -43,7 +43,7 @@ from hpctrain.models.compile_and_recompute import compile_layers, enable_activat
 from hpctrain.models.hugging_face import set_class_names
 from hpctrain.models.image_preprocessing import find_image_preprocessing
 from hpctrain.models.loss import check_class_labels
-from hpctrain.models.named_data import describe_wrong_pairs, pass_items_by_name
+from hpctrain.models.named_data import describe_wrong_pairs, pass_items_by_name, watch_wrapped_model
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
 from hpctrain.models.text_models import fit_model_to_text_table
 from hpctrain.models.training_modes import restore_modes
@@ -410,7 +410,8 @@ def build_model(
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
         check_tokenizer_is_named(module, run.data, data.spec)
-        fit_model_to_text_table(module, data)
+        fit_model_to_text_table(module, data, is_started=bool(start_summary))
+        watch_wrapped_model(module, data)
     restore_modes(module, stored.get("evaluation", State()).counters)
     pass_items_by_name(module, data)
     if problem := describe_wrong_pairs(module, data):

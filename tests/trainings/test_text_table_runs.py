@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import safetensors.torch
 import torch
+from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.data.text_table import source
@@ -16,7 +17,13 @@ from hpctrain.errors import ConfigError, DataMismatchError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
-from tests.support.text_tables import SPEAKERS, make_config, save_models_and_table
+from tests.support.text_tables import (
+    SENTENCES,
+    SPEAKERS,
+    make_config,
+    save_models_and_table,
+    write_jsonl,
+)
 
 pytestmark = pytest.mark.frameworks("transformers")
 
@@ -38,11 +45,15 @@ def tokenized(files, tmp_path, monkeypatch):
     return calls
 
 
-def train(config, out="run", ranks=1, **options):
+def train(config, out="run", ranks=1, node_of=None):
     loaded = load_config_from_dict(config) if isinstance(config, dict) else config
-    options = TrainCommandOptions(out=Path(out), resume="auto", **options)
+    options = TrainCommandOptions(out=Path(out), resume="auto")
     try:
-        run_threads(ranks, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+        run_threads(
+            ranks,
+            lambda comm: run_training(ProcessGroupInfo(comm), loaded, options),
+            node_of=node_of,
+        )
     except RankError as error:
         raise error.__cause__ from None
 
@@ -51,14 +62,73 @@ def weights(run):
     return safetensors.torch.load_file(f"{run}/model.safetensors")
 
 
-@pytest.mark.parametrize("exchange", ["dense", "topk"])
+def encode_plainly(name, tokenizer, rows):
+    """Return all rows as the batch of a plain Transformers loop."""
+    lines = [row["line"] for row in rows]
+    if name == "gpt":
+        tokenizer.pad_token = tokenizer.eos_token
+        prompts = [f"User: {line}\nAssistant:" for line in lines]
+        answers = [f" {row['reply']}<|end|>" for row in rows]
+        lines = [prompt + answer for prompt, answer in zip(prompts, answers, strict=True)]
+        labels = [
+            [-100] * len(tokenizer.encode(prompt)) + tokenizer.encode(answer)
+            for prompt, answer in zip(prompts, answers, strict=True)
+        ]
+    elif name == "t5":
+        labels = [tokenizer.encode(row["reply"]) for row in rows]
+    else:
+        labels = [[SPEAKERS.index(row["speaker"])] for row in rows]
+    padded = pad_sequence([torch.tensor(row) for row in labels], True, -100)
+    return {**tokenizer(lines, padding=True, return_tensors="pt"), "labels": padded}
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("bert", {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}),
+        ("gpt", {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}),
+        ("t5", {"dropout_rate": 0.0}),
+    ],
+)
+def test_ten_steps_equal_a_plain_loop_on_any_ranks(name, settings):
+    import transformers
+
+    rows = [json.loads(line) for line in Path("lines.jsonl").read_text().splitlines()[:8]]
+    write_jsonl("lines.jsonl", rows)
+    # With five classes, the pretrained head is kept.
+    classes = {"classes": [*SPEAKERS, "knight", "page"]} if name == "bert" else {}
+    config = make_config(name, args=settings, test="lines.jsonl", **classes)
+    config |= {"optimizer": {"kind": "sgd"}, "train": {"steps": 10}}
+    config["lr"]["base"] = 0.1
+    auto_class = config["model"]["kind"].removeprefix("transformers:").partition(".")[0]
+    plain = getattr(transformers, auto_class).from_pretrained(name, **settings)
+    batch = encode_plainly(name, transformers.AutoTokenizer.from_pretrained(name), rows)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.1)
+    for _ in range(10):
+        optimizer.zero_grad()
+        plain(**batch).loss.backward()
+        optimizer.step()
+
+    for ranks, micro_batch in ((1, 8), (3, 2)):
+        config["batch"]["micro_batch"] = micro_batch
+        train(config, f"run{ranks}", ranks)
+        trained = type(plain).from_pretrained(f"run{ranks}")
+        torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=0, atol=2e-5)
+
+
+@pytest.mark.parametrize(
+    "exchange",
+    [{"kind": "dense"}, {"kind": "topk", "dense_below": 32, "density": 0.1}],
+    ids=["dense", "topk"],
+)
 @pytest.mark.parametrize("name", ["bert", "gpt", "t5"])
 def test_a_resume_is_bitwise_and_tokenizes_nothing(name, exchange, tokenized):
-    config = make_config(name) | {"exchange": {"kind": exchange}}
-    train(config, "whole", ranks=2)
-    train(config | {"train": {"steps": 3}}, "parts", ranks=2)
+    config = make_config(name) | {"exchange": exchange}
+    two_nodes = {"ranks": 2, "node_of": [0, 1]}  # Top-k compresses only between nodes.
+    train(config, "whole", **two_nodes)
+    train(config | {"train": {"steps": 3}}, "parts", **two_nodes)
     Path(name, "tokenizer.json").unlink()  # The run has its own copy.
-    train(load_config(Path("parts/config.toml"), ["train.steps=6"]), "parts", ranks=2)
+    train(load_config(Path("parts/config.toml"), ["train.steps=6"]), "parts", **two_nodes)
     assert len(tokenized) == 2
     torch.testing.assert_close(weights("parts"), weights("whole"), rtol=0, atol=0)
 
@@ -89,6 +159,15 @@ def test_a_bfloat16_decoder_with_lora_is_found_to_be_causal(capsys):
     assert "causality" not in capsys.readouterr().err
 
 
+def test_many_numbered_classes_do_not_become_a_regression():
+    rows = [{"line": line, "speaker": n % 24} for n, line in enumerate(SENTENCES)]
+    write_jsonl("lines.jsonl", rows)
+    with pytest.raises(ConfigError, match='24 different integers from 0 to 23.*task = "class'):
+        train(make_config("bert", test="lines.jsonl"))
+    train(make_config("bert", test="lines.jsonl", task="classification"), "classes")
+    train(make_config("bert", args={"num_labels": 1}), "numbers")
+
+
 def test_a_pipeline_predicts_numbers_in_their_unit():
     import transformers
 
@@ -105,6 +184,7 @@ def test_a_pipeline_predicts_numbers_in_their_unit():
         (make_config("gpt", "Seq2SeqLM"), "AutoModelForCausalLM.from_pretrained"),
         (make_config("bert", "CausalLM", prompt="line", answer="reply"), "sees the answer"),
         (make_config("bert", args={"num_labels": 7}), "need 3 output"),
+        (make_config("bert", args={"problem_type": "multi_label_classification"}), "one label"),
         (make_config("bert", max_tokens=65), "at most 64 tokens"),
     ],
 )

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from hpctrain.data.config import TextTable
+from hpctrain.data.loading.named_items import MULTI_LABEL
 from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import (
     ArrayLoadPlan,
@@ -100,6 +101,12 @@ def load_text_table(
 
 def _with_task_of_model(config: TextTable, model_args: Mapping[str, Any]) -> TextTable:
     """Let a `num_labels` or `problem_type` that the user has given decide what numbers mean."""
+    if config.targets and model_args.get("problem_type") == MULTI_LABEL:
+        raise ConfigError(
+            f'problem_type = "{MULTI_LABEL}" does not fit a text table, whose rows have one label, '
+            "or numbers. Remove it to predict the columns by regression, or let a data function "
+            "return items whose labels are a list of 0 and 1"
+        )
     if config.task or config.classes or len(config.target_columns) != 1:
         return config
     if model_args.get("problem_type") == "regression" or model_args.get("num_labels") == 1:
@@ -117,6 +124,8 @@ def tokenize_table(
     Raises the errors of `load_text_table`.
     """
     splits, facts = split_table(config, files, form.model_classes)
+    if facts["task"] == "regression" and not config.task:
+        _refuse_possible_classes(config, splits["train"])
     encoded = _encode_splits(config, splits, TextEncoder(config, tokenizer, form))
     arrays: Arrays = {}
     n_rows = n_cut = n_left_out = longest = 0
@@ -144,6 +153,20 @@ def tokenize_table(
         "left_out": n_left_out,
         "longest": longest,
     }
+
+
+def _refuse_possible_classes(config: TextTable, train: Split) -> None:
+    """Raise a `ConfigError` if the targets of a regression may as well number some classes."""
+    values = np.unique(train.targets_N)
+    if train.targets_N.shape[1] > 1 or (values % 1).any():
+        return
+    # Classes are numbered from -1, 0 or 1, and few numbers are missing.
+    if abs(values[0]) <= 1 and 2 * len(values) > values[-1] - values[0]:
+        raise ConfigError(
+            f"{train.path}: {config.target_columns[0]} holds {len(values):,} different integers "
+            f"from {values[0]:g} to {values[-1]:g}, which may be classes or quantities; add "
+            'task = "classification" or task = "regression" to [data]'
+        )
 
 
 def _encode_splits(
@@ -209,10 +232,12 @@ def _build_datasets(config: TextTable, arrays: Arrays, facts: dict[str, Any]) ->
     )
     learned = ", ".join(config.target_columns) or config.answer or "the assistant's turns"
     cut = f"{facts['cut']:,} of {facts['rows']:,} rows cut"
+    # The limit applies to the prompt and to the answer of text to text, and a row holds both.
+    both = " in prompt and answer" if form.job == "text_to_text" else ""
     notes = [
         f"{learned} from {' and '.join(config.input_columns)}",
         f"{cut} to {form.max_tokens:,} tokens" if facts["cut"] else cut,
-        f"the longest has {facts['longest']:,} tokens",
+        f"the longest has {facts['longest']:,} tokens{both}",
         *facts["notes"],
     ]
     warnings = []

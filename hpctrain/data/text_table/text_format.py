@@ -29,7 +29,9 @@ _HUB_ARGUMENTS = (
     "revision", "subfolder", "cache_dir", "token", "local_files_only", "trust_remote_code",
 )  # fmt: skip
 """The arguments of a model's `from_pretrained` that also say where its tokenizer is."""
-_POSITIONS_AFTER_PADDING = re.compile(r"roberta|camembert|mpnet|longformer|luke|xmod|data2vec")
+_POSITIONS_AFTER_PADDING = re.compile(
+    r"roberta|camembert|mpnet|longformer|luke|xmod|data2vec|ibert|esm"
+)
 """The model types whose first position has the number of the pad token plus one."""
 
 

@@ -78,6 +78,20 @@ def build_with_token_mean(name):
     return model
 
 
+class Wrapper(torch.nn.Module):
+    """A user's own module, which may shift the logits or make a mask."""
+
+    def __init__(self, name, shifts=False, masks=False):
+        super().__init__()
+        self.model = build(name)
+        self.shifts = shifts
+        self.masks = masks
+
+    def forward(self, tokens):
+        logits = self.model(tokens, attention_mask=tokens != 0 if self.masks else None).logits
+        return logits.roll(1, 1) if self.shifts else logits
+
+
 def make_item(job, row):
     rng = np.random.default_rng(row)
     tokens = rng.integers(2, 32, 3 + row).tolist()
@@ -87,6 +101,9 @@ def make_item(job, row):
     fields = {
         "answer": {"labels": answer},
         "shifted": {"labels": [*answer[1:], -100]},
+        "window": {"labels": [*tokens[1:], END_OF_TEXT]},
+        "last token": {"labels": [-100] * (len(tokens) - 1) + tokens[-1:]},
+        "repeats": {"input_ids": [row + 2] * 4, "labels": [row + 2] * 4},
         "tags": {"labels": [label if label < 0 else label % 2 for label in answer]},
         "translation": {"labels": tokens[: 1 + row // 2]},
         "class": {"label": row % 2, "token_type_ids": [row % 2] * len(tokens)},
@@ -295,6 +312,8 @@ def test_methods_resume_bitwise_in_bfloat16(node_of, tables):
             "the padding",
         ),
         ("LlamaForCausalLM", "shifted", {}, 'add inputs = "input_ids"'),
+        ("LlamaForCausalLM", "window", {"padding": "right"}, "already shifted"),
+        ("LlamaForCausalLM", "last token", {"data": TOKEN_PAIRS, "padding": "left"}, "repeat its"),
         ("LlamaForCausalLM", "translation", {}, "3 input_ids and 1 labels"),
         ("LlamaForCausalLM", "nothing", {}, "computes its loss from labels"),
         ("LlamaForCausalLM", "image", {}, "takes input_ids"),
@@ -315,6 +334,29 @@ def test_pairs_of_tensors_are_refused_only_if_nobody_shifts_them():
     with pytest.raises(ConfigError, match="repeat its input"):
         train(configure("LlamaForCausalLM", "answer", data=data), out="refused")
     assert train(configure("LlamaForCausalLM", "shifted", data=data))
+
+
+@pytest.mark.parametrize(
+    ("name", "job", "data", "remedy", "message"),
+    [
+        ("LlamaForCausalLM", "answer", TOKEN_PAIRS, "shifts", "repeat its input"),
+        ("BertForSequenceClassification", "class", PAIRS, "masks", "attend to the padding"),
+    ],
+)
+def test_a_module_around_a_model_must_shift_and_mask(name, job, data, remedy, message):
+    def run(**args):
+        loaded = configure(name, job, model=args, data=data, padding="right", train={"steps": 2})
+        model = loaded.run.model.model_copy(update={"kind": f"{__name__}:Wrapper"})
+        return train(replace(loaded, run=loaded.run.model_copy(update={"model": model})), 2)
+
+    with pytest.raises(ConfigError, match=message):
+        run()
+    assert run(**{remedy: True})
+
+
+@pytest.mark.parametrize("data", [{}, TOKEN_PAIRS])
+def test_labels_that_fit_with_and_without_a_shift_are_accepted(data):
+    assert train(configure("LlamaForCausalLM", "repeats", data=data, padding="right"))
 
 
 def test_shifted_labels_with_harmless_padding_train_as_by_name():
