@@ -21,7 +21,8 @@ from hpctrain.models.pretrained import switch_off_kv_cache
 from hpctrain.models.training_modes import switch_hf_models_to_training
 from hpctrain.models.warm_start import load_initial_weights, read_weights_file
 from hpctrain.params.frozen_base import FrozenBase
-from hpctrain.runs.base_copy import BASE_DIR, read_base_description
+from hpctrain.runs.base_copy import read_base_description
+from hpctrain.runs.run_folder import BASE_DIR
 from hpctrain.runs.saved_model import SavedModel
 
 _PATH = "pretrained_model_name_or_path"
@@ -57,6 +58,9 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     if run_folder and copy:
         args = {key: value for key, value in config.args.items() if key not in _SOURCE_ARGUMENTS}
         args[_PATH] = str((run_folder / BASE_DIR).resolve())
+        for key in "dtype", "torch_dtype":
+            if args.get(key) == "float16":  # it would round the copy, which PiSSA has changed
+                del args[key]
         config = config.model_copy(update={"args": args})
     model: Any = build_module(config, spec, is_new_run=run_folder is None)
     if not is_hf_model(model) or hasattr(model, "peft_config"):

@@ -110,7 +110,7 @@ def _check_outputs(
 ) -> None:
     """Refuse a model file `out`, or the files beside it in a folder, if they would do harm."""
     from hpctrain.cli.earlier_outputs import is_export
-    from hpctrain.cli.output_files import check_output_file
+    from hpctrain.cli.output_files import check_output_file, is_run_folder
     from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
     from hpctrain.runs.checkpoint.manifest import MANIFEST_FILE
     from hpctrain.runs.hf_model_files import PRETRAINED_DIR, list_hf_files
@@ -121,6 +121,8 @@ def _check_outputs(
             f"{out} is inside a checkpoint's folder, which is deleted when newer checkpoints "
             "replace it. Export to a path outside the checkpoint"
         )
+    if as_folder and is_run_folder(out.parent) and not out.parent.samefile(run):
+        raise UsageError(f"{out.parent} is the folder of another run; name another folder")
     is_model = partial(is_export, run=run, is_newest=is_newest)
     check_output_file(out, is_model, is_named=is_named, runs=[run])
     # In the run's folder, and in that of an earlier model, the other files go with the model.

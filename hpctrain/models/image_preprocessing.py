@@ -29,7 +29,8 @@ def find_image_preprocessing(
     These are `mean`, `std` and `side`, unless the user has set them. `args` is [model.args].
 
     Raises:
-        DataError: The model's image processor is damaged, or missing from the cache.
+        DataError: The normalization is needed, and the model's image processor is damaged or
+            missing from the cache.
     """
     models = [
         model
@@ -68,10 +69,11 @@ def _inspect(model: Any, args: dict[str, Any], channels: int, keys: list[str]) -
         processor = load(name, trust_remote_code=args.get("trust_remote_code", False), **options)
         found = _measure(processor, channels)
     except Exception as error:  # each processor has its own errors
-        if not _is_known_to_lack_processor(name, options):
+        # A wrong size does no silent harm: a model that needs its own refuses the first batch.
+        if "mean" in keys and not _is_known_to_lack_processor(name, options):
             raise DataError(
                 f'the image processor of "{name}" cannot be used: {error}\n{OFFLINE_ADVICE}. Or '
-                f"set {', '.join(f'data.{key}' for key in keys)} to what the model expects"
+                "set data.mean and data.std to what the model expects"
             ) from error
         found = {}
     if "mean" in keys and "mean" not in found:

@@ -66,44 +66,56 @@ def train_in_float32(wrapped: Any) -> None:
     """Convert the trained layers of a bfloat16 model to float32, and cast the values between.
 
     peft does that for its adapters, but not for heads and other layers that are trained in full.
-    The logits become float32, so that the loss is not rounded to bfloat16.
+    The logits become float32, so that the loss is not rounded to bfloat16. The casts follow the
+    base's dtype, so they end if the whole model is converted with `float()`.
     """
     model = wrapped.get_base_model()
-    to_base = partial(_cast_floats, torch.bfloat16)
-    to_float32 = partial(_cast_floats, torch.float32)
+    halves = [layer for layer in model.modules() if any(map(_is_bfloat16, _own_parameters(layer)))]
+    trained = [layer for layer in halves if any(p.requires_grad for p in _own_parameters(layer))]
+    for layer in trained:
+        for tensor in filter(
+            _is_bfloat16, (*_own_parameters(layer), *layer.buffers(recurse=False))
+        ):
+            tensor.data = tensor.data.float()
+    frozen = next(filter(_is_bfloat16, model.parameters()), None)
+    if frozen is None:
+        return
+    to_base = partial(_cast_floats, frozen)
+    to_float32 = partial(_cast_floats, torch.empty(0, dtype=torch.float32))
     body = set(model.base_model.modules())
-    token_head = model.get_output_embeddings()
-    for layer in model.modules():
-        halves = [p for p in layer.parameters(recurse=False) if p.dtype == torch.bfloat16]
-        if any(parameter.requires_grad for parameter in halves):
-            layer.register_forward_pre_hook(to_float32)
-            if layer in body:
-                layer.register_forward_hook(to_base)
-        elif halves and layer not in body:  # it may follow a trained layer of the head
-            layer.register_forward_pre_hook(to_base)
-    # This is a second loop, because tied layers share a parameter.
-    for layer in model.modules():
-        own = list(layer.parameters(recurse=False))
-        if any(parameter.requires_grad for parameter in own):
-            for tensor in (*own, *layer.buffers(recurse=False)):
-                tensor.data = to_float32(layer, tensor.data)
-    if token_head is not None:
+    for layer in trained:
+        layer.register_forward_pre_hook(to_float32)
+        if layer in body:
+            layer.register_forward_hook(to_base)
+    for layer in set(halves) - set(trained) - body:  # it may follow a trained layer of the head
+        layer.register_forward_pre_hook(to_base)
+    if (token_head := model.get_output_embeddings()) is not None:
         token_head.register_forward_hook(to_float32)
-    wrapped.register_forward_pre_hook(_cast_model_inputs, with_kwargs=True)
+    wrapped.register_forward_pre_hook(partial(_cast_model_inputs, frozen), with_kwargs=True)
 
 
-def _cast_floats(dtype: torch.dtype, _layer: nn.Module, *values: Any) -> Any:
+def _own_parameters(layer: nn.Module) -> list[nn.Parameter]:
+    return list(layer.parameters(recurse=False))
+
+
+def _is_bfloat16(tensor: Tensor) -> bool:
+    return tensor.dtype == torch.bfloat16
+
+
+def _cast_floats(like: Tensor, _layer: nn.Module, *values: Any) -> Any:
     """Cast a hook's last argument: the inputs before a layer runs, or its outputs afterward."""
     return torch_compat.tree_map_only(
         Tensor,
-        lambda tensor: tensor.to(dtype) if tensor.is_floating_point() else tensor,
+        lambda tensor: tensor.to(like.dtype) if tensor.is_floating_point() else tensor,
         values[-1],
     )
 
 
-def _cast_model_inputs(model: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
-    """Cast inputs such as images to bfloat16; the labels of a regression keep their precision."""
-    cast = partial(_cast_floats, torch.bfloat16, model)
+def _cast_model_inputs(
+    like: Tensor, model: nn.Module, args: Any, kwargs: dict[str, Any]
+) -> tuple[Any, Any]:
+    """Cast inputs such as images; the labels of a regression keep their precision."""
+    cast = partial(_cast_floats, like, model)
     return cast(args), {
         k: v if "label" in k or not torch.is_tensor(v) else cast(v) for k, v in kwargs.items()
     }

@@ -37,6 +37,8 @@ _GPU_TOLERANCE = 3e-2
 """The tolerance depends on the device that recorded the outputs, because a GPU may multiply in
 TF32, which has only three decimal digits.
 """
+_BFLOAT16_TOLERANCE = 0.2
+"""Another processor rounds a bfloat16 model differently, and the errors grow with each layer."""
 _NEGLIGIBLE = 1e-4
 """Outputs below this size may be the rounding error of larger terms that cancel."""
 
@@ -74,6 +76,8 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
     if spec.task == "language" and spec.input_shape > (_SHORT_CONTEXT,):
         shapes.insert(0, (_SHORT_CONTEXT, *spec.input_shape[1:]))
     tolerance = _CPU_TOLERANCE if _is_on_cpu(module) else _GPU_TOLERANCE
+    if any(parameter.dtype == torch.bfloat16 for parameter in module.parameters()):
+        tolerance = _BFLOAT16_TOLERANCE
     index_check = nullcontext() if _is_on_cpu(module) else _IndexCheck()
     for shape in shapes:
         try:

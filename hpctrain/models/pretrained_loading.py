@@ -21,6 +21,7 @@ from hpctrain.errors import (
     exception_chain,
     is_transient_io_error,
 )
+from hpctrain.models.hugging_face import package_of
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 
 _READERS = ("json", "pickle", "safetensors", "torch.serialization", "zipfile")
@@ -138,27 +139,34 @@ def _is_from_reader(error: BaseException) -> bool:
 def _describe_random_part(model: Any, report: dict[str, Any], args: dict[str, Any]) -> str:
     """Name the part of a model's body that stays random; return "" if that part is ordinary.
 
-    A new head, a new pooler and a resized embedding are ordinary.
+    A new head, a new pooler, a resized embedding and layers that `args` adds are ordinary.
     """
     body = model.base_model
     parameters = dict(model.named_parameters(remove_duplicate=False))
     names = {parameter: name for name, parameter in parameters.items()}
     absent = {parameters[key] for key in report["missing_keys"] if key in parameters}
     resized = {parameters[key] for key, *_ in report["mismatched_keys"] if key in parameters}
-    unloaded = absent | resized
-    tensors = list(body.parameters())
-    random = [tensor for tensor in tensors if tensor in unloaded]
+    added: set[nn.Parameter] = set()
+    if body is model and package_of(model) != "transformers":  # a subclass may add a head
+        added = _find_new_parts(body, absent)
+    lost_layers = ""
+    for path, layers in body.named_modules():
+        if isinstance(layers, nn.ModuleList) and (new := _find_new_parts(layers, absent)):
+            if any("layer" in key or "depth" in key for key in args):
+                added |= new
+            else:
+                lost_layers = f"some of the {len(layers)} layers in {path}"
+    tensors = [tensor for tensor in body.parameters() if tensor not in added]
+    random = [tensor for tensor in tensors if tensor in absent or tensor in resized]
     absent_values = sum(tensor.numel() for tensor in tensors if tensor in absent)
     if 2 * len(random) > len(tensors) or 2 * absent_values > sum(map(Tensor.numel, tensors)):
         return f"{len(random)} of the {len(tensors)} tensors, such as {names[random[0]]},"
-    # The user may ask for more layers than the files have.
-    if any("layer" in key or "depth" in key for key in args):
-        return ""
-    for path, layers in body.named_modules():
-        if isinstance(layers, nn.ModuleList):
-            contents = [set(layer.parameters()) for layer in layers]
-            is_absent = [content <= absent for content in contents if content]
-            # A list that is wholly new is a head.
-            if any(is_absent) and not all(is_absent):
-                return f"{sum(is_absent)} of the {len(is_absent)} layers in {path}"
-    return ""
+    return lost_layers
+
+
+def _find_new_parts(module: nn.Module, absent: set[nn.Parameter]) -> set[nn.Parameter]:
+    """Return the parameters of a module's wholly absent children, unless all are absent."""
+    if set(module.parameters()) <= absent:
+        return set()
+    parts = [set(child.parameters()) for child in module.children()]
+    return {parameter for part in parts if part <= absent for parameter in part}

@@ -19,8 +19,10 @@ _LARGE_TARGETS = 10.0
 """A new head starts near 0, and would not reach targets above this size within a fine-tuning."""
 
 
-def fit_model_to_text_table(module: nn.Module, data: DataSets) -> None:
+def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bool = False) -> None:
     """Check the model of a new run against a text table, and scale a new regression head. Local.
+
+    `is_started` is True if `model.start` has been loaded, whose head is not new.
 
     Raises:
         ConfigError: The model cannot write answers in the way for which the rows were encoded.
@@ -35,7 +37,7 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets) -> None:
     if job == "classification":
         was_classifier = any("Classification" in name for name in model.config.architectures or ())
         has_new_head = not was_classifier or len(samples.form.model_classes) != data.spec.n_outputs
-        if data.spec.task == "regression" and has_new_head:
+        if data.spec.task == "regression" and has_new_head and not is_started:
             _scale_head(model, torch.tensor(samples.targets_N))
     elif model.config.is_encoder_decoder:
         if job == "chat" or not model.can_generate():

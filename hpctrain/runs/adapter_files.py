@@ -21,9 +21,10 @@ from hpctrain.models.hugging_face import list_new_parameters, package_of, unwrap
 from hpctrain.params.dtensor import is_dtensor
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
-from hpctrain.runs.base_copy import BASE_DIR, BASE_WEIGHTS_FILE, export_base_copy
+from hpctrain.runs.base_copy import BASE_WEIGHTS_FILE, export_base_copy
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.runs.run_folder import BASE_DIR
 from hpctrain.state import strip_wrapper_prefixes
 
 ADAPTER_MODEL_FILE = "adapter_model.safetensors"
@@ -93,6 +94,8 @@ def save_adapter_config(module: Any, folder: Path) -> None:
         # With this config, transformers finds the base inside the folder, wherever that is moved.
         config = json.loads((folder.parent / BASE_DIR / _MODEL_CONFIG_FILE).read_bytes())
         config["transformers_weights"] = f"{BASE_DIR}/{BASE_WEIGHTS_FILE}"
+        if config.get("dtype") == "bfloat16":  # transformers would round the trained layers to it
+            config["dtype"] = "float32"
         write_atomic(folder / _MODEL_CONFIG_FILE, json.dumps(config, indent=2).encode())
         if generation_config := getattr(module, "generation_config", None):
             generation_config.to_json_file(folder / "generation_config.json")

@@ -33,9 +33,8 @@ from hpctrain.runs.checkpoint.atomic_io import (
     write_error_class,
 )
 from hpctrain.runs.io_timeout import warn_if_slow
+from hpctrain.runs.run_folder import BASE_DIR
 
-BASE_DIR = "lora_base"
-"""The copy's folder, in a run folder or an export."""
 BASE_WEIGHTS_FILE = "model.safetensors"
 _DESCRIPTION_FILE = "frozen_base.json"
 
@@ -131,18 +130,16 @@ def read_base_tensors(run_folder: Path, digest: str) -> dict[str, Tensor]:
 
 
 def export_base_copy(run_folder: Path, out: Path) -> None:
-    """Give an export folder the run's base, as hard links if both are on one file system.
+    """Copy the run's base into an export folder, unless that is the run folder.
+
+    With hard links, a program that overwrites the export would damage the run.
 
     Raises:
         OSError: A file cannot be written.
     """
+    if out.samefile(run_folder):
+        return
     (out / BASE_DIR).mkdir(exist_ok=True)
     for file in (run_folder / BASE_DIR).iterdir():
-        target = out / BASE_DIR / file.name
-        if target.exists() and target.samefile(file):
-            continue
-        with replace_atomically(target) as temporary:
-            try:
-                os.link(file, temporary)
-            except OSError:
-                shutil.copyfile(file, temporary)
+        with replace_atomically(out / BASE_DIR / file.name) as temporary:
+            shutil.copyfile(file, temporary)

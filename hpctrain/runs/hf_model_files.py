@@ -84,6 +84,8 @@ def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -
             _save_model_config(module, partial)
         for preprocessor in preprocessors:
             preprocessor.save_pretrained(partial)
+        if getattr(module, "main_input_name", "") == "input_ids":
+            _require_tokenizer_files(partial)
         for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
             file.write_text(redact_given_secrets(file.read_text("utf-8"), keep_words=True), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
@@ -115,6 +117,18 @@ def _save_model_config(module: Any, folder: Path) -> None:
         # Its `save_pretrained` refuses settings that published models have and that load well.
         generation_config.to_json_file(folder / "generation_config.json")
     write_atomic(folder / _PUBLISHED_NAMES_FILE, json.dumps(map_published_names(module)).encode())
+
+
+def _require_tokenizer_files(folder: Path) -> None:
+    """Let transformers refuse to load a tokenizer from a folder that has none.
+
+    An architecture's own class would silently make one in which every word is unknown. A tokenizer
+    that is saved into the folder later names its own class, which comes first.
+    """
+    config = folder / _CONFIG_FILE
+    if config.is_file() and not (folder / "tokenizer_config.json").is_file():
+        entries = json.loads(config.read_bytes()) | {"tokenizer_class": "PreTrainedTokenizerFast"}
+        config.write_text(f"{json.dumps(entries, indent=2)}\n", "utf-8")
 
 
 def list_hf_files(run_folder: Path) -> list[Path]:

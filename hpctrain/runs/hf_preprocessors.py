@@ -7,7 +7,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from hpctrain.data.config import ImageFolder, Text
+from hpctrain.data.config import ImageFolder, Images, Text
 from hpctrain.data.sources.image_folder import make_hf_image_processor
 from hpctrain.data.sources.tokenizer import load_tokenizer, vocabulary_size
 from hpctrain.errors import warn_user
@@ -38,6 +38,9 @@ def iter_preprocessors(
         yield load_tokenizer(source.tokenizer)
     elif isinstance(source, ImageFolder):
         yield make_hf_image_processor(source)
+    elif isinstance(source, Images):
+        if source.mean:  # else the run has measured its own normalization
+            yield _make_fixed_size_processor(source, data.spec.input_shape)
     elif not isinstance(source, Text) or source.has_token_ids:  # else bytes or characters
         model = unwrap_peft(module)
         location = {key: model_args[key] for key in _LOCATION_ARGS if key in model_args}
@@ -49,6 +52,15 @@ def iter_preprocessors(
                 "weights, so the run folder has none. Give yours to transformers.pipeline, or add "
                 "it with tokenizer.save_pretrained(FOLDER)"
             )
+
+
+def _make_fixed_size_processor(source: Images, shape_CHW: tuple[int, ...]) -> Any:
+    """Return an image processor for images that have trained at their own size, as CIFAR's do."""
+    transformers = import_module("transformers")
+    make = getattr(transformers, "ViTImageProcessorPil", None) or transformers.ViTImageProcessor
+    _, height, width = shape_CHW
+    size = {"height": height, "width": width}
+    return make(size=size, image_mean=source.mean, image_std=source.std)
 
 
 def _find_pretrained_processor(model: Any, location: dict[str, Any]) -> Any:

@@ -41,6 +41,8 @@ from hpctrain.runs.status import RunStatus, get_process_identity, read_status
 
 log = logging.getLogger(__name__)
 
+BASE_DIR = "lora_base"
+"""The folder with the copy of a LoRA model's frozen base, in a run folder or an export."""
 TOKENS_FILE = "tokens.npz"
 _STATUS_EVERY_S = 5.0
 

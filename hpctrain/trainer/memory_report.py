@@ -10,6 +10,8 @@ from contextlib import contextmanager
 import torch
 
 from hpctrain.errors import BackendError
+from hpctrain.params.frozen_base import find_frozen_base
+from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 from hpctrain.units import format_bytes
@@ -29,8 +31,11 @@ def memory_by_component(ctx: TrainingContext) -> dict[str, int]:
     def state_bytes(name: str) -> int:
         return sum(placed.tensor.nbytes for placed in states[name].tensors.values())
 
+    module = ctx.flat.module
+    base = find_frozen_base(module)
+    frozen = set(map(unwrapped_state_dict(module).__getitem__, base.omitted)) if base else set()
     return {
-        "parameters": state_bytes("model"),
+        "parameters": state_bytes("model") + sum(tensor.nbytes for tensor in frozen),
         "gradients": vector_bytes,
         "optimizer": state_bytes("optimiser"),
         "exchange": state_bytes("exchange"),

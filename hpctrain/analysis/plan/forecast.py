@@ -67,6 +67,8 @@ class Workload:
     """
     is_configured: bool = False
     """True for a run of `hpctrain train`, and False for a script."""
+    frozen_bytes: int = 0
+    """The size of a LoRA model's base, which `parameters` leaves out because it is not sent."""
 
 
 @dataclass(frozen=True)
@@ -149,7 +151,7 @@ def forecast(
     method = method.for_job(work.optimizer, nodes, steps)
     ranks = work.ranks_per_node
     usable = usable_bytes(work.gpu_bytes)
-    state = training_state_bytes(work.parameters, work.optimizer)
+    state = training_state_bytes(work.parameters, work.optimizer) + work.frozen_bytes
     sharded = ranks > 1 and state + _extra_bytes(work, network, method, nodes) > usable
     if sharded:
         method = method.for_sharded_model(nodes, ranks)

@@ -52,6 +52,8 @@ def describe_inputs(
         "lr_decay": ("schedule", f"the learning rate {trend}"),
         "overlap": ("overlap", f"gradients are sent during {work.overlap:.0%} of a step"),
     }
+    if work.frozen_bytes:
+        rows["frozen_bytes"] = "base", f"{format_bytes(work.frozen_bytes)} of frozen weights"
     if work.gpu_bytes:
         reserve = f"of which {ACTIVATION_SHARE:.0%} stay free for activations"
         rows["gpu_bytes"] = "memory", f"{format_bytes(work.gpu_bytes)} per GPU, {reserve}"
@@ -167,7 +169,7 @@ def _explain_lack_of_memory(unfit: Sequence[ScalingForecast], work: Workload) ->
             f"on {_format_nodes(nodes)}: the model does not fit a node; it needs "
             f"{format_bytes(least.held_bytes)} per GPU{even}, and {format_bytes(usable)} are usable"
         )
-    state = training_state_bytes(work.parameters, work.optimizer)
+    state = training_state_bytes(work.parameters, work.optimizer) + work.frozen_bytes
     enough = max(2, math.ceil(state / usable / work.ranks_per_node))
     yield "These methods keep a whole model on each node. For larger GPUs, give --gpu-memory."
     yield (

@@ -15,11 +15,16 @@ from hpctrain.analysis.plan.forecast import CPU_FLOPS, GPU_FLOPS
 from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.builders.models import build_module
 from hpctrain.config.loader import LoadedConfig
+from hpctrain.config.run_config import Run
 from hpctrain.data.loading.nested_batch import NestedBatch
-from hpctrain.data.spec import DataSets
+from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import HpctrainError, UsageError
+from hpctrain.models import CustomModel
+from hpctrain.models.hugging_face import list_new_parameters
+from hpctrain.models.lora import add_lora
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.named_data import pass_items_by_name
+from hpctrain.models.pretrained import load_pretrained_model
 from hpctrain.trainer import trainer_builder as builder
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import RankError, run_threads
@@ -53,11 +58,16 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
                 inputs.offer("configured", steps=steps)
             if inputs.values.keys() >= {"parameters", "step_s"}:
                 return
-            with torch.device("meta"):
-                module = build_module(run.model, data.spec)
+            module = _build_on_meta_tensors(run, data.spec)
             pass_items_by_name(module, data)
             size = sum(2 * p.numel() if p.is_complex() else p.numel() for p in module.parameters())
+            if run.lora and "parameters" not in inputs.values:
+                frozen = [p for p in module.parameters() if not p.requires_grad]
+                inputs.offer("counted", parameters=size - sum(p.numel() for p in frozen))
+                inputs.offer("counted", frozen_bytes=sum(p.nbytes for p in frozen))
             inputs.offer("counted", parameters=size)
+            if run.lora:
+                module.float()  # as its inputs are
             if "step_s" not in inputs.values and (has_gpus or size > _MAX_TIMED_PARAMETERS):
                 speed = GPU_FLOPS if has_gpus else CPU_FLOPS
                 step_s = _count_operations(module, data) * batch / (ranks * speed)
@@ -83,6 +93,21 @@ def probe_model(inputs: Inputs, loaded: LoadedConfig, *, counts_epochs: bool) ->
         raise error.__cause__ or error from None
 
 
+def _build_on_meta_tensors(run: Run, spec: Spec) -> nn.Module:
+    if not run.lora:
+        with torch.device("meta"):
+            return build_module(run.model, spec)
+    assert isinstance(run.model, CustomModel)
+    # `from_pretrained` refuses meta tensors, but it only maps its files into memory.
+    model = load_pretrained_model(run.model, spec)
+    new_parameters = list_new_parameters(model)
+    dtype = torch.bfloat16 if model.dtype == torch.bfloat16 else torch.float32
+    model.to("meta").to(dtype).tie_weights()  # the move has untied them
+    wrapped = add_lora(model, run.lora, run.model.kind, new_parameters, is_altered=True)
+    module: nn.Module = wrapped.to("meta")
+    return module
+
+
 def _count_operations(module: nn.Module, data: DataSets) -> float:
     """Return the floating-point operations of the forward and backward pass, per sample."""
     indices = np.zeros(2, np.int64)
@@ -95,8 +120,10 @@ def _count_operations(module: nn.Module, data: DataSets) -> float:
             inputs.tree["use_cache"] = True
     with FlopCounterMode(display=False) as counter:
         per_sample_loss(module, data.spec, inputs, targets)
-    # The backward pass takes about twice the operations of the forward pass.
-    return 3 * float(counter.get_total_flops()) / len(indices)
+    # The backward pass takes about twice the operations of the forward pass, or the same number
+    # if a frozen base needs no gradients.
+    passes = 2 if hasattr(module, "peft_config") else 3
+    return passes * float(counter.get_total_flops()) / len(indices)
 
 
 def _time_step(loaded: LoadedConfig, comm: Communicator, batch: int) -> float:

@@ -21,6 +21,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.errors import DataError, UsageError
 from hpctrain.runs.checkpoint.manifest import list_checkpoints
 from hpctrain.runs.metrics.reverse_line_reader import read_lines_reversed
+from hpctrain.runs.run_folder import BASE_DIR
 from hpctrain.runs.size_limited_read import read_with_size_limit
 from hpctrain.runs.status import read_status
 
@@ -115,6 +116,8 @@ def _read_run(inputs: Inputs, folder: Path) -> None:
         inputs.offer(origin, ranks_per_node=int(setup["ranks"]) // nodes, has_gpus=has_gpus)
         if checkpoints := list_checkpoints(folder / "checkpoints"):
             inputs.offer(origin, parameters=_count_saved_parameters(max(checkpoints)))
+        if base_bytes := sum(file.stat().st_size for file in folder.glob(f"{BASE_DIR}/*")):
+            inputs.offer(origin, frozen_bytes=base_bytes)
         lines = _read_last_lines(folder, "step") or _mean_step(_read_last_lines(folder, "totals"))
         batch = lines[0].get("batch_global") if lines else None
         times = [

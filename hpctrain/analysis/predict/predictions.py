@@ -166,6 +166,8 @@ def _predict_batches(
 ) -> Iterator[_Result]:
     """Yield each batch with its predictions, which a GPU computes if the run may use one."""
     device = "cuda" if model.run.train.device != "cpu" and torch.cuda.is_available() else "cpu"
+    if model.run.lora:  # With a bfloat16 base, a prediction would depend on the rest of its batch.
+        model.module.to(getattr(torch, model.run.train.dtype))
     model.module.to(device)
     is_empty = True
     for batch in batches:

@@ -14,6 +14,7 @@ from hpctrain.models import image_preprocessing
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.data_files import write_cifar
 
 pytestmark = [pytest.mark.frameworks("transformers"), pytest.mark.slow]
 
@@ -49,9 +50,9 @@ def named_in_code(spec):
     return transformers.AutoModelForImageClassification.from_pretrained("vit")
 
 
-def train(out, steps=2, model=None, **data):
+def run(out, data, steps=2, model=None):
     tree = {
-        "data": {"kind": "images", "train": "photos", "workers": 0, **data},
+        "data": data,
         "model": model or {"kind": AUTO, "args": {"pretrained_model_name_or_path": "vit"}},
         "lr": {"base": 0.1, "schedule": "constant"},
         "batch": {"batch_global": 4},
@@ -61,6 +62,10 @@ def train(out, steps=2, model=None, **data):
     loaded = load_config_from_dict(tree)
     options = TrainCommandOptions(out=Path(out), resume="auto")
     run_threads(1, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+
+
+def train(out, steps=2, model=None, **data):
+    run(out, {"kind": "images", "train": "photos", "workers": 0, **data}, steps, model)
     saved = load_config(f"{out}/config.toml").run.data
     return saved.mean, saved.std, saved.side
 
@@ -85,6 +90,20 @@ def test_a_run_takes_the_values_of_the_processor_and_keeps_them():
     assert (best["label"], best["score"]) == (row["class"], pytest.approx(row["probability"]))
 
 
+def test_the_processor_of_a_run_on_cifar_has_the_size_and_normalization_of_training():
+    import transformers
+
+    write_cifar(Path())
+    sizes = {"embedding_size": 4, "hidden_sizes": [4], "depths": [1], "num_labels": 10}
+    resnet = transformers.ResNetForImageClassification(transformers.ResNetConfig(**sizes))
+    resnet.save_pretrained("vit")
+    files = {"root": ".", "train_files": 2, "records_per_file": 7}
+    run("run", {"kind": "cifar-binary", "mean": [0.1] * 3, "std": [0.2] * 3} | files)
+    processor = transformers.AutoImageProcessor.from_pretrained("run")
+    expected = {"mean": [0.1] * 3, "std": [0.2] * 3, "side": 32}
+    assert image_preprocessing._measure(processor, 3) == expected
+
+
 def test_the_users_values_win():
     assert train("run", mean=[0.1] * 3, std=[0.2] * 3) == ([0.1] * 3, [0.2] * 3, 14)
 
@@ -103,6 +122,16 @@ def test_a_damaged_processor_is_refused():
     with pytest.raises(RankError, match="image processor.*") as caught:
         train("run")
     assert isinstance(caught.value.__cause__, DataError)
+
+
+def test_a_run_with_its_own_normalization_needs_no_processor():
+    import transformers
+
+    sizes = {"hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8}
+    config = transformers.ViTConfig(patch_size=112, num_hidden_layers=1, **sizes)
+    transformers.ViTForImageClassification(config).save_pretrained("vit")
+    PROCESSOR.write_text("{")
+    assert train("run", mean=[0.1] * 3, std=[0.2] * 3) == ([0.1] * 3, [0.2] * 3, 224)
 
 
 @pytest.mark.parametrize(

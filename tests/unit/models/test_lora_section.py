@@ -11,12 +11,15 @@ import torch
 
 import hpctrain
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.analysis.plan.inputs import Inputs
+from hpctrain.analysis.plan.workload import complete_workload
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -126,6 +129,67 @@ def test_a_bfloat16_base_stays_so_and_is_in_no_checkpoint_or_best_model():
     assert_adapter_loads("run", "CausalLM", model, atol=0.01, rtol=0.02)
 
 
+def test_predict_and_a_pipeline_agree_on_a_bfloat16_base():
+    import transformers
+
+    transformers.AutoModel.from_pretrained("bert", dtype="bfloat16").save_pretrained("bert")
+    train(BERT, LABELED)
+    assert run_command_line(["export", "run", "exported", "--best"]) == 0
+    classify = transformers.pipeline("text-classification", "exported", device="cpu")
+    lines = [" ".join(WORDS[start:9]) for start in range(1, 7)]
+    Path("new.txt").write_text("\n".join(lines))
+    rows = hpctrain.predict("run", "new.txt", weights="best")
+    for row, answer in zip(rows, classify(lines), strict=True):
+        assert row["speaker"] == answer["label"]
+        assert row["probability"] == pytest.approx(answer["score"], abs=1e-5)
+
+
+def test_a_model_with_a_bfloat16_base_loads_where_it_is_rounded_differently():
+    import transformers
+
+    sizes = {"n_embd": 32, "n_head": 2, "n_layer": 6, "n_positions": 8, "initializer_range": 0.2}
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        deep = transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=16, **sizes))
+    deep.bfloat16().save_pretrained("gpt")
+    train()
+    probe = SavedModel.read(Path("run/model.safetensors")).probe
+    assert 5e-3 < probe.measure_deviation(hpctrain.load("run").float()) < probe.tolerance
+
+
+def test_an_export_and_a_run_cannot_damage_each_other():
+    train()
+    train(BERT, LABELED, out="unfinished")
+    for file in Path("unfinished").glob("*"):
+        if file.is_file() and file.name not in ("status.json", "env.json"):
+            file.unlink()
+    assert run_command_line(["export", "run", "unfinished"]) != 0
+    assert run_command_line(["export", "run", "exported"]) == 0
+    for file in Path("exported/lora_base").iterdir():
+        file.write_bytes(b"overwritten")
+    hpctrain.load("run", weights="best")
+
+
+def test_plan_exchanges_only_the_adapters_and_counts_the_base_as_memory():
+    train()
+    Path("lora.toml").write_text(Path("run/config.toml").read_text())
+    parameters = list(hpctrain.load("run").parameters())
+    base_bytes = sum(p.nbytes for p in parameters if not p.requires_grad)
+    for source in "lora.toml", "run":
+        work = complete_workload(Inputs({"has_gpus": True}), Path(source), [])
+        assert work.parameters == sum(p.numel() for p in parameters if p.requires_grad)
+        # The run's files also have headers.
+        assert 0 <= work.frozen_bytes - base_bytes <= (10_000 if source == "run" else 0)
+
+
+def test_the_regression_head_of_model_start_is_not_scaled_again():
+    rows = [f"{' '.join(WORDS[1 + n % 7 : 9])},{5000.5 + 90 * n}\n" for n in range(60)]
+    Path("lines.csv").write_text("line,speaker\n" + "".join(rows))
+    train(BERT, LABELED, out="first")
+    train(BERT | {"start": "first/model.safetensors"}, LABELED, lr={"base": 1e-30})
+    torch.testing.assert_close(*(hpctrain.load(run)(TOKENS).logits for run in ("run", "first")))
+
+
 @pytest.mark.parametrize(
     "lora",
     [{}, {"use_dora": True}, {"init_lora_weights": "pissa", "r": 2}, {"bias": "all"}],
@@ -187,6 +251,12 @@ def test_a_resume_is_bitwise_and_works_on_other_ranks(exchange):
         train(out=out, steps=steps, ranks=2, exchange=exchange)
     assert_same_weights("run", "whole")
     assert train(steps=5, ranks=3, exchange=exchange).step == 5
+
+
+def test_a_float16_base_that_pissa_has_changed_resumes():
+    half = pretrained("CausalLM", "gpt", dtype="float16")
+    for steps in 1, 2:
+        assert train(half, steps=steps, lora={"r": 2, "init_lora_weights": "pissa"}).step == steps
 
 
 def test_model_start_takes_a_plain_model_or_an_earlier_lora_run():

@@ -95,10 +95,25 @@ def test_another_architecture_is_refused(folder):
 def test_a_new_head_or_pooler_is_accepted_but_no_lost_layer(folder):
     drop_tensors(folder, "classifier", "pooler")
     build(folder)
-    build(folder, num_hidden_layers=4)
+    build(folder, num_hidden_layers=1)
+    build(folder, num_hidden_layers=12)
+    build(folder, vocab_size=5000, ignore_mismatched_sizes=True)
+    build(folder, "transformers:AutoModel.from_pretrained")
     drop_tensors(folder, "layer.2.")
-    check_refusal(78, "1 of the 3 layers in encoder.layer", folder)
+    check_refusal(78, "some of the 3 layers in encoder.layer", folder)
     build(folder, is_new_run=False)
+
+
+def test_a_subclass_may_add_a_head_that_is_larger_than_its_body(folder, monkeypatch):
+    import transformers
+
+    class Tagger(transformers.BertModel):
+        def __init__(self, config):
+            super().__init__(config)
+            self.head = torch.nn.Linear(8, 5000)
+
+    monkeypatch.setattr(sys.modules[__name__], "Tagger", Tagger, raising=False)
+    build(folder, f"{__name__}:Tagger.from_pretrained")
 
 
 def test_a_missing_library_is_named(folder, monkeypatch):

@@ -128,7 +128,9 @@ def test_the_files_are_those_of_save_pretrained_and_load_in_every_way(family):
     for folder in "exported", "best":
         assert_same(load_file(f"{folder}/model.safetensors"), expected)
     for file in Path("expected").glob("*.json"):
-        assert json.loads(Path("exported", file.name).read_text()) == json.loads(file.read_text())
+        entries = json.loads(Path("exported", file.name).read_text())
+        entries.pop("tokenizer_class", None)  # it marks the missing tokenizer
+        assert entries == json.loads(file.read_text())
 
     for folder in "run", "named":
         config = json.loads(Path(folder, "config.json").read_text())
@@ -160,8 +162,12 @@ def test_the_base_models_tokenizer_is_saved_if_it_fits(n_words, n_embeddings, is
     train("bert", n_embeddings=n_embeddings)
     assert Path("run/tokenizer_config.json").exists() == is_saved
     assert ("no tokenizer that fits" in "".join(capfd.readouterr())) != is_saved
-    if is_saved:
-        assert transformers.AutoTokenizer.from_pretrained("run")("w1")["input_ids"] == [2, 6, 3]
+    if not is_saved:
+        with pytest.raises(ValueError, match="tokenizer"):
+            transformers.pipeline("text-classification", "run", device="cpu")
+        save_tokenizer()
+        transformers.AutoTokenizer.from_pretrained("base").save_pretrained("run")
+    assert transformers.AutoTokenizer.from_pretrained("run")("w1")["input_ids"] == [2, 6, 3]
 
 
 def test_a_text_tables_tokenizer_is_saved_with_its_new_pad_token():
