@@ -159,6 +159,40 @@ def test_a_bfloat16_decoder_with_lora_is_found_to_be_causal(capsys):
     assert "causality" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("model_type", ["roberta", "esm"])
+def test_texts_are_cut_to_the_positions_after_the_pad_token(model_type):
+    import transformers
+
+    sizes = {"vocab_size": 259, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    config = transformers.AutoConfig.for_model(
+        model_type, **sizes, num_hidden_layers=1, max_position_embeddings=14, pad_token_id=0
+    )
+    transformers.AutoModelForSequenceClassification.from_config(config).save_pretrained("bert")
+    train(make_config("bert"))
+    assert transformers.AutoTokenizer.from_pretrained("run").model_max_length == 13
+
+
+class Verbalizer(torch.nn.Module):
+    """Classifies a text by a language model's logits for three tokens."""
+
+    def __init__(self, **args):
+        import transformers
+
+        super().__init__()
+        self.model = transformers.AutoModelForCausalLM.from_pretrained(**args)
+
+    def forward(self, labels, **inputs):
+        logits = self.model(**inputs).logits[:, 0, :3]
+        return {"loss": torch.nn.functional.cross_entropy(logits, labels), "logits": logits}
+
+
+def test_a_module_classifies_with_a_language_model_inside_it():
+    config = make_config("gpt", inputs="line", targets="speaker")
+    config["model"]["kind"] = f"{__name__}:Verbalizer"
+    train(config)
+    assert weights("run")
+
+
 def test_many_numbered_classes_do_not_become_a_regression():
     rows = [{"line": line, "speaker": n % 24} for n, line in enumerate(SENTENCES)]
     write_jsonl("lines.jsonl", rows)
