@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from safetensors.torch import load_file
 
 import hpctrain
 from hpctrain.cli.export_model import export
+from hpctrain.custom_loop.resume.pretrained_files import save_pretrained_files
 from tests.support.framework_runs import run, stop
 
 pytestmark = [pytest.mark.frameworks("transformers", "peft"), pytest.mark.filterwarnings("ignore")]
@@ -124,6 +127,20 @@ def test_an_adapter_keeps_added_tokens_without_asking_the_hub(base, tmp_path, mo
     export(tmp_path / "local", f"{tmp_path}/export/")
     tensors = load_file(tmp_path / "export" / "adapter_model.safetensors")
     assert any("word_embeddings" in name for name in tensors)
+
+
+def test_rank_0_does_not_read_the_state_of_fsdp1_alone(base, tmp_path):
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    model = load_classifier(base)
+    unit = object.__new__(FullyShardedDataParallel)
+    torch.nn.Module.__init__(unit)
+    unit._fsdp_wrapped_module = model.classifier
+    model.classifier = unit
+    gathers = []
+    unit.register_state_dict_pre_hook(lambda *_: gathers.append(True))
+    save_pretrained_files(tmp_path, [SimpleNamespace(user_model=model)], [], step=0)
+    assert not gathers
 
 
 def test_a_script_trains_although_the_files_cannot_be_made(base, tmp_path, monkeypatch):

@@ -10,6 +10,7 @@ from typing import Any
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unwrap_model
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.errors import HpctrainError, warn_user
+from hpctrain.params.dtensor import uses_fsdp1
 
 
 def save_pretrained_files(
@@ -25,12 +26,18 @@ def save_pretrained_files(
     """
     if len(models) != 1 or "transformers" not in sys.modules:
         return
+    module = unwrap_model(models[0].user_model)
+    is_self_sharded = getattr(getattr(module, "config", None), "distributed_config", None)
+    # FSDP1's `state_dict` waits for all ranks. So does the `save_pretrained` of a model that
+    # transformers has sharded, which is needed for an adapter.
+    if uses_fsdp1(models[0].user_model) or (is_self_sharded and hasattr(module, "peft_config")):
+        return
     with temporary_seed(0):  # imports and other libraries must not draw the loop's random numbers
         from hpctrain.runs.hf_model_files import has_hf_config, save_hf_files
 
         if step and has_hf_config(folder):
             return
         try:
-            save_hf_files(folder, unwrap_model(models[0].user_model), preprocessors)
+            save_hf_files(folder, module, preprocessors)
         except HpctrainError as error:  # the script has not asked for them, and can save its model
             warn_user(f"warning: {error}. `hpctrain export` will write only the weights")
