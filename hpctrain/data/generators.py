@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -22,6 +25,26 @@ RNG_TYPES = tuple(RNG_KINDS.values())
 def is_rng(value: Any) -> bool:
     """Return True for a random generator of torch, NumPy or Python that has a state."""
     return isinstance(value, RNG_TYPES) and not isinstance(value, random.SystemRandom)
+
+
+@contextmanager
+def preserve_state(generator: Any) -> Iterator[None]:
+    """Give a generator its present state back on exit."""
+    state: Any
+    restore: Callable[[Any], object]
+    if isinstance(generator, random.Random):
+        state, restore = generator.getstate(), generator.setstate
+    elif isinstance(generator, np.random.Generator):
+        bits = generator.bit_generator
+        state, restore = bits.state, partial(setattr, bits, "state")
+    elif isinstance(generator, np.random.RandomState):
+        state, restore = generator.get_state(legacy=False), generator.set_state
+    else:
+        state, restore = generator.get_state(), generator.set_state
+    try:
+        yield
+    finally:
+        restore(state)
 
 
 def seed_generator(generator: Any, key: bytes) -> None:

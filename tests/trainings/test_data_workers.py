@@ -46,9 +46,8 @@ def sleep(split, rows, epoch):
     time.sleep(300)
 def pairs(items): return torch.stack([i[0] for i in items]), torch.tensor([i[1] for i in items])
 class Masking:
-    rng = None
+    rng = np.random.default_rng(7)
     def __call__(self, items):
-        self.rng = self.rng or np.random.default_rng(7)
         inputs = torch.from_numpy(self.rng.random((len(items), 3), "float32"))
         return inputs, torch.tensor([i[1] for i in items])
 masking = Masking()

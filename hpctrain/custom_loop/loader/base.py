@@ -109,7 +109,7 @@ class PositionTrackingLoader(ABC):
         length = self._wrapped_loader_length()
         self._fingerprint = LoaderChangeDetector(loader, length, ranks, self.warn_by_name)
         self._epochs = SamplerEpochTracker(loader, self.warn_by_name)
-        self._collate = CollateState(loader, self.warn_by_name)
+        self.collate_state = CollateState(loader, self.warn_by_name)
 
     @property
     @abstractmethod
@@ -185,7 +185,7 @@ class PositionTrackingLoader(ABC):
     @property
     def has_random_states(self) -> bool:
         """True if `state_dict` holds the states of generators, which may differ between ranks."""
-        return bool(self.lookahead.states_to_repeat(in_use=0) or self._collate.has_generators)
+        return bool(self.lookahead.states_to_repeat(in_use=0) or self.collate_state.has_generators)
 
     def begin_iteration(self) -> None:
         """Count passes anew, because a loop over `epochs` or `steps` has moved on."""
@@ -284,7 +284,6 @@ class PositionTrackingLoader(ABC):
             self._epochs.on_epoch_start(endless=self._endless)
         self._is_resuming = False
         self._resumed_batch = self.batch
-        self._collate.begin_pass()
         reader = self._active_reader = object()
         try:
             yield from self._iter_and_count_batches()
@@ -359,6 +358,8 @@ class PositionTrackingLoader(ABC):
                 self.on_batch_boundary()
                 if is_first:
                     self.on_first_batch(sys._getframe())
+            if is_first:
+                self.collate_state.begin_pass()
             is_first = False
             is_repeated = lookahead.before_fetch()
             item = next(batches, None)
@@ -403,7 +404,7 @@ class PositionTrackingLoader(ABC):
         self._counts_in_iteration = True
         self._pass_start = None
         self._fingerprint.reset_sample_order()
-        self._collate.end_pass()
+        self.collate_state.end_pass()
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint."""
@@ -427,7 +428,7 @@ class PositionTrackingLoader(ABC):
             state["ahead"] = ahead
         if self._peek_size > 1:
             state["look size"] = self._peek_size
-        return state | self._collate.checkpoint_entries(taken // self._batches_per_step)
+        return state | self.collate_state.checkpoint_entries(taken // self._batches_per_step)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch."""
@@ -457,4 +458,4 @@ class PositionTrackingLoader(ABC):
             self._consumed = self._fingerprint.batches_to_skip_on_resume(saved, self._consumed)
             if saved["ranks"] == self._fingerprint.ranks:  # each rank has its own random states
                 self.lookahead.repeat(state.get("ahead", []))
-                self._collate.load(state, self.batch)
+                self.collate_state.load(state, self.batch)

@@ -113,8 +113,11 @@ class DistributedLoader(PositionTrackingLoader):
                 f"{type(loader).__name__} overrides how it iterates over its data, and its sampler "
                 "does not say how many batches there are; give the sampler a __len__"
             )
-        self._loader = per_rank_loader.make_per_rank_dataloader(loader, sampler, self._seed)
         self._init_resume_checks(loader, comm.size)
+        collate = self.collate_state.wrap(loader)
+        self._loader = per_rank_loader.make_per_rank_dataloader(
+            loader, sampler, collate, self._seed
+        )
 
     def __len__(self) -> int:
         """Return the number of global batches in an epoch."""
@@ -198,7 +201,7 @@ class DistributedLoader(PositionTrackingLoader):
         is_tracked = training and self.is_iterating and start == self._consumed
         if self._overrides_iter:
             requests = list(requests)  # broadcast now: the loader may fetch in another thread
-        watch = partial(self._collate.watch, first=self.batch, start=self.batch)
+        watch = partial(self.collate_state.watch, first=self.batch, start=self.batch)
         self._rank_sampler.watch = watch if is_tracked else iter
         self._rank_sampler.batches = requests
         self._rank_sampler.allowed_thread = None if self._wrapped.num_workers else get_ident()
@@ -251,7 +254,7 @@ class DistributedLoader(PositionTrackingLoader):
         self._pass_start = state["sampler"]
         self._adapt_to_changed_sizes(state)
         if state.get("fingerprint", {}).get("ranks") != self._comm.size:
-            self._collate.branch_off(state, self._comm.rank)
+            self.collate_state.load_for_new_world_size(state, self._comm.rank)
 
     def _iter_local_indices(
         self, consumed: int, training: bool, infos: deque[_BatchInfo]

@@ -67,7 +67,7 @@ def has_custom_iter_method(loader: DataLoader[Any]) -> bool:
 
 
 def make_per_rank_dataloader(
-    loader: DataLoader[Any], sampler: RankBatchSampler, seed: int
+    loader: DataLoader[Any], sampler: RankBatchSampler, collate: Callable[[Any], Any], seed: int
 ) -> DataLoader[Any]:
     """Return a copy of a `DataLoader` that loads only this rank's part of each batch.
 
@@ -77,13 +77,12 @@ def make_per_rank_dataloader(
     overrides = {
         "dataset": _SeededDataset(loader.dataset),
         "batch_sampler": sampler,
+        "collate_fn": collate,
         "worker_init_fn": IgnoreStopSignals(loader.worker_init_fn),
         "generator": torch.Generator().manual_seed(seed),
         "in_order": True,  # batches are matched to their counts by position
         torch_compat.PERSISTENT_ITERATOR: None,
     }
-    if loader.num_workers:
-        overrides["collate_fn"] = WorkerCollate(loader.collate_fn)
     clone.__dict__.update(overrides)  # DataLoader refuses to be changed by assignment
     return clone
 
@@ -114,7 +113,7 @@ class _SeededDataset(Dataset[Any]):
         """Load the samples of a batch of (index, seed) pairs."""
         _, first_seed = requests[0]
         if get_worker_info():
-            WorkerCollate.next_key = str(first_seed)
+            WorkerCollate.next_key = first_seed
         if not self._may_use_rng:
             return self._load_samples([index for index, _ in requests])
         if self._loads_batches:

@@ -23,7 +23,6 @@ from hpctrain.custom_loop.loader.sampler_state import (
     SamplerAttributeState,
 )
 from hpctrain.custom_loop.model.rng import LoopRngState
-from hpctrain.data.loading.per_sample_seeding import WorkerCollate
 from hpctrain.data.loading.worker_signals import start_shielded_workers
 from hpctrain.data.shared_rng import ACTIVE_RNG
 from hpctrain.errors import warn_user
@@ -38,6 +37,7 @@ _ATTRIBUTES_KEY = "numbers"
 _YIELDS_ALL_KEY = "each"
 _YIELDS_ALL_KNOWN_KEY = "known"
 _LOADER_STATE_KEY = "left"
+_LAST_SEEDS_KEY = "last seeds"
 
 _END = object()
 _SCALAR_TYPES = (int, float, bool, str)
@@ -84,6 +84,8 @@ class ResumableLoader(PositionTrackingLoader):
         """True if the consumed batches must be loaded again to reach the saved position."""
         self._recreates_iterator = False
         """True if the next iterator replaces a persistent one from before the resume."""
+        self._last_seeds: dict[str, int] = {}
+        """The seeds of the previous epoch."""
         self._sampler_proxy = _SamplerProxy(torch_compat.index_sampler(self._source))
         self._original_iter: Any = partial(type(loader).__iter__, loader)
         self._undo: list[Callable[[], None]] = []
@@ -173,12 +175,11 @@ class ResumableLoader(PositionTrackingLoader):
             self._pass_start[_TRANSFORM_SEED_KEY],
             self._pass_start[_ORDER_SEED_KEY],
             start,
-            epoch=self.num_passes,
             skip_consumed=not replayed and self._saved_state is None,
             has_workers=self._source.num_workers > 0,
             seed_in_process=self._overrides_iter or self._is_stream,
             lazy=self._recreates_iterator,
-            check=lambda batches: self._collate.watch(check(batches), 0, start),
+            check=lambda batches: self.collate_state.watch(check(batches), 0, start),
         )
         if self._saved_state is not None:
             if not resuming:
@@ -234,14 +235,35 @@ class ResumableLoader(PositionTrackingLoader):
         numbers that torch's generators would draw next.
         """
         order = torch.default_generator if ACTIVE_RNG.shared is None else ACTIVE_RNG.shared.torch
-        return {
+        seeds = {
             _TRANSFORM_SEED_KEY: _peek_random_int(
                 self._source.generator or torch.default_generator
             ),
             _ORDER_SEED_KEY: _peek_random_int(order),
+        }
+        # Where a pass begins with a draw from the generator, a seed repeats only because the script
+        # seeds each epoch alike, and must then repeat as in plain PyTorch.
+        is_persistent = self._source.persistent_workers
+        may_stand_still = {
+            _TRANSFORM_SEED_KEY: is_persistent,
+            _ORDER_SEED_KEY: is_persistent or self._source.generator or ACTIVE_RNG.shared,
+        }
+        for key, last in self._last_seeds.items():
+            # While nothing draws from the generator, the seeds count up from its next number.
+            if may_stand_still[key] and 0 <= last - seeds[key] <= self.num_passes:
+                seeds[key] = last + 1
+        return seeds | {
             _ATTRIBUTES_KEY: self._attributes.changed_attributes(),
             "random": {name: item.tensor for name, item in self._random.state().tensors.items()},
         }
+
+    def _advance_epoch_counter(self) -> None:
+        """Keep the seeds that the next epoch must not repeat, and count this one as completed."""
+        was_peek = self._peek_ranges[-1:] == [self.num_passes + 1]  # one rank alone may peek
+        if self._pass_start is not None and not was_peek:
+            keys = _TRANSFORM_SEED_KEY, _ORDER_SEED_KEY
+            self._last_seeds = {key: self._pass_start[key] for key in keys}
+        super()._advance_epoch_counter()
 
     def _create_iterator(self, start: Callable[[Any], Iterator[Any]]) -> Iterator[Any]:
         """Create torch's `DataLoader` iterator, with workers that ignore the job's stop signals.
@@ -251,8 +273,7 @@ class ResumableLoader(PositionTrackingLoader):
         source = self._source
         generator = source.generator
         collate = source.collate_fn
-        if source.num_workers:
-            source.collate_fn = WorkerCollate(collate)
+        source.collate_fn = self.collate_state.wrap(source)
         if self._recreates_iterator:
             # Use a temporary generator, so that the iterator draws no seed from the loop's RNG.
             source.generator = torch.Generator()
@@ -281,11 +302,13 @@ class ResumableLoader(PositionTrackingLoader):
                 self._pass_start or {_ATTRIBUTES_KEY: self._attributes.changed_attributes()}
             ),
             _LOADER_STATE_KEY: loader_state,
+            _LAST_SEEDS_KEY: self._last_seeds,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the data loader's position, so that it continues at the saved batch."""
         super().load_state_dict(state)
+        self._last_seeds = state.get(_LAST_SEEDS_KEY, {})
         self._yields_all = state[_YIELDS_ALL_KEY]
         self._yields_all_known = state[_YIELDS_ALL_KNOWN_KEY]
         self._must_replay = self._is_stream or not self._yields_all
@@ -320,7 +343,7 @@ class ResumableLoader(PositionTrackingLoader):
         # Accelerate nests its samplers differently on one rank, and sets their epoch itself.
         scalars = {key: value for key, value in scalars.items() if self._attributes.has_owner(key)}
         self._attributes.restore_attributes(scalars)
-        self._collate.branch_off(state, self._rank)
+        self.collate_state.load_for_new_world_size(state, self._rank)
         before = state["length"]
         now = self.length
         if self._stateful:

@@ -143,7 +143,6 @@ class ResumableSamplerIterator(Iterator[Any]):
         seed: The epoch's seed, from which the seeds of its batches are derived.
         order_seed: The seed for user-defined samplers; equal on ranks that draw the same order.
         consumed: The number of batches that were consumed before a resume.
-        epoch: The number of completed passes.
         skip_consumed: Start after the consumed batches; otherwise they are requested again.
         has_workers: Worker processes load the batches, and are seeded for each one.
         seed_in_process: Also seed the batches that this process loads itself.
@@ -158,7 +157,6 @@ class ResumableSamplerIterator(Iterator[Any]):
         order_seed: int,
         consumed: int,
         *,
-        epoch: int,
         skip_consumed: bool,
         has_workers: bool,
         seed_in_process: bool,
@@ -168,7 +166,6 @@ class ResumableSamplerIterator(Iterator[Any]):
         self._seed = seed
         self._order_seed = order_seed
         self._consumed = consumed
-        self._epoch = epoch
         self._start = consumed if skip_consumed else 0
         self.num_requested = 0
         """Batches requested in this epoch, including those before a resume."""
@@ -208,7 +205,7 @@ class ResumableSamplerIterator(Iterator[Any]):
             fingerprint = self.num_requested, samples[:FINGERPRINT_INDICES]
             self._in_flight.append((len(samples), fingerprint))
         if self._has_workers:
-            return WorkerSeedingIndex(seed, index, self._epoch)
+            return WorkerSeedingIndex(seed, index)
         # Seeding from another thread would disturb the loop's RNG.
         if self._seed_in_process and get_ident() == self._thread:
             self.restore_rng.enter_context(temporary_seed(seed))

@@ -21,6 +21,7 @@ from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unw
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume import ddp_state, state_adapters, state_by_position
 from hpctrain.custom_loop.resume.found_state import FOUND, FoundState
+from hpctrain.custom_loop.resume.generators import find_generators
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
@@ -106,6 +107,7 @@ class ScriptCheckpointState:
         for loader in self.loaders.values():
             loader.lookahead.rng = rng
             loader.lookahead.generators = generators
+            loader.collate_state.tracked = list(find_generators(self.objects, None).values())
         self.adapters = {n: self._build_adapter(n, obj, sharded) for n, obj in saved.items()}
         self._optimizer_adapters = {
             name: a for name, a in self.adapters.items() if isinstance(a, OptimizerCheckpointer)
@@ -231,7 +233,7 @@ class ScriptCheckpointState:
     def cross_rank_equality_specs(
         self, parts: Mapping[str, State]
     ) -> dict[str, RankConsistencySpec]:
-        """Return, for each part of a checkpoint, which values must be equal on all ranks. Local."""
+        """Return, for each part of a checkpoint, which values all ranks must share. Collective."""
         # Only trained objects count as sharded. Others, such as an EMA, may differ because of each
         # rank's initial values, and rank 0's copy is then used for all ranks.
         sharded = self._trained_names()
@@ -242,7 +244,7 @@ class ScriptCheckpointState:
             for name, adapter in self.adapters.items()
             if name not in self.loaders
             or isinstance(adapter.obj, ResumableLoader)
-            or adapter.obj.has_random_states
+            or any(self._comm.allgather_json(adapter.obj.has_random_states))
         }
         expectations[FOUND] = RankConsistencySpec()
         for number, model in enumerate(self.models):
@@ -325,6 +327,9 @@ class ScriptCheckpointState:
             if name in parts and name not in optimizers and not is_restored_loader:
                 with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
+        if at_batch:
+            for loader in self.loaders.values():
+                loader.collate_state.restore()
         # The models are restored after the other objects, whose load hooks may change a model.
         # Reading is collective, so it is skipped only if the state is unchanged on all ranks.
         is_as_restored = at_batch and all(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import sys
 import threading
+from ast import literal_eval
 from collections import deque
-from collections.abc import Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import islice
 from logging import Logger
@@ -17,14 +18,12 @@ from weakref import ProxyTypes
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from hpctrain.data.generators import is_rng, seed_generator
+from hpctrain.data.generators import is_rng, preserve_state, seed_generator
 from hpctrain.data.shared_rng import GLOBAL_RNGS
 
 _MAX_OBJECTS = 2000
 _MAX_ITEMS = 64
 """These bound the search, because a collate function may hold a vocabulary or a whole dataset."""
-_MAX_WATCHED = 16
-"""The number of nearest objects whose empty attributes are checked in each batch."""
 _LIBRARIES = sys.stdlib_module_names | {"torch", "numpy", "transformers"}
 """Packages whose code uses no generator of its own outside of instances, and is not searched."""
 _DEAD_ENDS = (str, bytes, int, float, ModuleType, Logger, Tensor, DataLoader, *ProxyTypes)
@@ -40,36 +39,40 @@ class HeldGenerators:
         self._function = function
         self.holders: dict[str, Any] = {}
         """The objects that the last search has visited, by their path."""
-        self._places: list[tuple[str, str]] = []
-        """The members that hold a generator, or hold None and so may get one later."""
+        self.places: list[tuple[str, str]] = []
+        """The members in which it has found a generator."""
         self.search()
 
     def search(self) -> None:
         """Search anew, nearest objects first, to find the members that were added since."""
-        self.holders = {}
-        self._places = []
+        holders: dict[str, Any] = {}
+        places = []
         seen = set(map(id, vars(GLOBAL_RNGS).values()))  # they are seeded and saved elsewhere
         queue = deque([("collate", self._function)])
-        while queue and len(self.holders) < _MAX_OBJECTS:
+        while queue and len(holders) < _MAX_OBJECTS:
             path, holder = queue.popleft()
-            self.holders[path] = holder
+            holders[path] = holder
             for name, value in list_members(holder).items():
-                if value is None:
-                    is_instance = not isinstance(holder, list | tuple | FunctionType | type)
-                    if is_instance and len(self.holders) <= _MAX_WATCHED:
-                        self._places.append((path, name))
-                elif id(value) not in seen and not issubclass(type(value), _DEAD_ENDS):
-                    seen.add(id(value))
-                    if is_rng(value):
-                        self._places.append((path, name))
-                    else:
-                        queue.append((f"{path}.{name}", value))
+                if value is None or id(value) in seen or issubclass(type(value), _DEAD_ENDS):
+                    continue
+                seen.add(id(value))
+                if is_rng(value):
+                    places.append((path, name))
+                else:
+                    queue.append((f"{path}.{name}", value))
+        self.holders = holders
+        self.places = places
 
     def current(self) -> dict[tuple[str, str], Any]:
         """Return the generators that are now at the known places, by path and name."""
-        members = {path: list_members(self.holders[path]) for path in dict(self._places)}
-        values = {(path, name): members[path].get(name) for path, name in self._places}
-        return {place: value for place, value in values.items() if is_rng(value)}
+        found = {(p, name): list_members(self.holders[p]).get(name) for p, name in self.places}
+        return {place: value for place, value in found.items() if is_rng(value)}
+
+
+def is_library_function(collate: object) -> bool:
+    """Return True for a function without any generator of its own, such as `default_collate`."""
+    is_plain = isinstance(collate, FunctionType) and not collate.__closure__
+    return is_plain and _is_of_library(collate)
 
 
 def list_members(holder: Any) -> dict[str, Any]:
@@ -83,9 +86,12 @@ def list_members(holder: Any) -> dict[str, Any]:
     if isinstance(holder, type):
         classes = [kind for kind in reversed(holder.__mro__) if not _is_of_library(kind)]
         return {name: value for kind in classes for name, value in vars(kind).items()}
-    if isinstance(holder, list | tuple | dict):
-        items: Iterable[Any] = holder.items() if isinstance(holder, dict) else enumerate(holder)
-        return {str(key): value for key, value in islice(items, _MAX_ITEMS)}
+    if isinstance(holder, dict):
+        items = list(islice(dict.items(holder), _MAX_ITEMS))
+        # Other keys, such as an optimizer's parameters, have no name that lasts beyond the job.
+        return {repr(key): value for key, value in items if type(key) in (str, int)}
+    if isinstance(holder, list | tuple):
+        return {str(index): value for index, value in enumerate(islice(holder, _MAX_ITEMS))}
     members: dict[str, Any] = {}
     if str(type(holder).__module__).startswith("hpctrain."):
         return members  # a handle leads to everything that the script tracks
@@ -104,7 +110,7 @@ def list_members(holder: Any) -> dict[str, Any]:
 def set_member(holder: Any, name: str, value: Any) -> None:
     """Assign to one of the members that `list_members` returns, or add it."""
     if isinstance(holder, dict):
-        holder[name] = value
+        holder[literal_eval(name)] = value
     elif isinstance(holder, FunctionType) and name in _get_cells(holder):
         _get_cells(holder)[name].cell_contents = value
     elif isinstance(holder, FunctionType) and name in holder.__globals__:
@@ -136,57 +142,56 @@ def _is_of_library(definition: Any) -> bool:
     return str(definition.__module__).partition(".")[0] in _LIBRARIES
 
 
-class SeededCollate:
-    """Calls a collate function with its own generators seeded for each batch. Thread-safe.
-
-    A batch then does not depend on what the process has collated before, and so neither on the
-    number of workers nor on a resume.
-    """
+class CollateWrapper:
+    """Base class of what stands in for a collate function, and has its attributes."""
 
     def __init__(self, collate: Callable[[Any], Any]) -> None:
         self._collate = collate
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "_collate"), name)
+
+
+class SeededCollate(CollateWrapper):
+    """Calls a collate function with its own generators seeded for each batch. Thread-safe.
+
+    A batch then does not depend on what the process has collated before, and so neither on the
+    number of workers nor on a resume. The exception is a process's first batch, if the function
+    creates its generator only then.
+    """
+
+    def __init__(self, collate: Callable[[Any], Any]) -> None:
+        super().__init__(collate)
         self._held: HeldGenerators | None = None
         self._lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return type(self), (self._collate,)
 
-    def collate(self, items: Any, key: str) -> Any:
-        """Collate the items, with the random numbers that belong to `key`."""
-        with self._lock:
-            is_first = self._held is None
-            held = self._held = self._held or HeldGenerators(self._collate)
-            before = _seed_all(held, key)
-            # The function may change its items, and may have to be given them twice.
-            spare = _copy_containers(items) if is_first else items
-            global_state = GLOBAL_RNGS.state() if is_first else None
+    def collate(self, items: Any, key: object) -> Any:
+        """Collate the items, with the random numbers that belong to the text of `key`."""
+        if self._held is not None and not self._held.places:
+            return self._collate(items)
+        with self._lock, ExitStack() as states:
+            held = self._held or _prepare_generators(self._collate)
+            for place, generator in held.current().items():
+                # The dataset or the model may also draw from it, and must continue its own stream.
+                states.enter_context(preserve_state(generator))
+                seed_generator(generator, f"{key} {place}".encode())
             batch = self._collate(items)
-            if is_first:
+            if self._held is None:
+                held.search()  # the first call may have created a generator
+                self._held = held
+            return batch
+
+
+def _prepare_generators(collate: object) -> HeldGenerators:
+    """Find a function's generators, after Transformers' seeded collators have created theirs."""
+    held = HeldGenerators(collate)
+    if collators := sys.modules.get("transformers.data.data_collator"):
+        for holder in held.holders.values():
+            is_masking = issubclass(type(holder), collators.DataCollatorForLanguageModeling)
+            if is_masking and getattr(holder, "seed", None) is not None:
+                holder.create_rng()  # as it would in its first call in each process
                 held.search()
-            after = held.current()
-            # Transformers' collators replace a generator that another process has created.
-            is_replaced = is_first and any(before.get(p) is not rng for p, rng in after.items())
-            if not is_replaced and after.keys() <= before.keys():
-                return batch
-            # The function has created a generator, and drawn from it before it could be seeded.
-            if global_state and threading.current_thread() is threading.main_thread():
-                GLOBAL_RNGS.load_state(global_state)
-            _seed_all(held, key)
-            return self._collate(spare)
-
-
-def _seed_all(held: HeldGenerators, key: str) -> dict[tuple[str, str], Any]:
-    """Give each generator its own stream for this key, and return them by place."""
-    generators = held.current()
-    for place, generator in generators.items():
-        seed_generator(generator, f"{key} {place}".encode())
-    return generators
-
-
-def _copy_containers(value: Any) -> Any:
-    """Copy nested lists, tuples and dictionaries, but not the tensors and objects in them."""
-    if type(value) is dict:
-        return {key: _copy_containers(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_copy_containers, value))
-    return value
+    return held

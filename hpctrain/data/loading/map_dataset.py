@@ -79,7 +79,7 @@ class BatchCollator:
             return self._name_batch(self.arguments.pad(items, rows), rows)
         if items and not self.collate and _has_pil_image(items[0]):
             items = [(_pil_to_tensor(image), target) for image, target in items]
-        key = f"{self.seed} {epoch} {rows}" if self.collate else ""
+        key = self.seed, epoch, rows
         try:
             batch = self.collate.collate(items, key) if self.collate else default_collate(items)
         except (TypeError, RuntimeError, ValueError) as error:

@@ -69,26 +69,24 @@ class WorkerSeedingIndex:
     random augmentations reproducible.
     """
 
-    def __init__(self, bits: int, index: Any, epoch: int) -> None:
+    def __init__(self, bits: int, index: Any) -> None:
         self._bits = bits
-        self._epoch = epoch
         self._index = index
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _seed_and_return_index, (self._bits, self._index, self._epoch)
+        return _seed_and_return_index, (self._bits, self._index)
 
 
-def _seed_and_return_index(bits: int, index: Any, epoch: int) -> Any:
+def _seed_and_return_index(bits: int, index: Any) -> Any:
     _seed_global_rngs(bits)
-    # Two epochs have the same seeds if the script has drawn nothing from torch in between.
-    WorkerCollate.next_key = f"{bits} {epoch}"
+    WorkerCollate.next_key = bits
     return index
 
 
 class WorkerCollate(SeededCollate):
     """The `collate_fn` of a `DataLoader`'s workers, which seeds the script's for each batch."""
 
-    next_key: str | None = None
+    next_key: int | None = None
     """Identifies the batch that this process is loading; None for one that is not seeded."""
 
     def __call__(self, items: Any) -> Any:

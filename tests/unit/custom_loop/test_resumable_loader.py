@@ -26,6 +26,7 @@ import hpctrain
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support import framework_runs
 from tests.support.leaks import end_data_workers
 
 pytestmark = pytest.mark.slow
@@ -252,6 +253,50 @@ def test_a_stopped_loop_resumes_with_the_next_sample(tmp_path, kind):
 def test_random_transforms_in_workers_resume_exactly(tmp_path, kind, lasting):
     options = {"batch_size": 4, "num_workers": 2, "persistent_workers": lasting}
     assert_resumes(lambda: KINDS[kind](**options), tmp_path, [8])
+
+
+class LazyDraws(Sampler):
+    """A sampler that draws each index when it is needed, and not from torch."""
+
+    def __iter__(self):
+        return (random.randrange(1000) for _ in range(8))
+
+
+class WithNoise:
+    def __getitem__(self, index):
+        return torch.tensor([index, random.random()])
+
+
+@pytest.mark.parametrize("entry", ["persistent workers", "own generator"])
+def test_epochs_differ_although_nothing_draws_from_torch(tmp_path, entry):
+    def train(comm, out, seen, stop_at=None):
+        random.seed(1)
+        torch.manual_seed(3)
+        model = nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.0)
+        options = {
+            "persistent workers": {"num_workers": 1, "persistent_workers": True},
+            "own generator": {"generator": torch.Generator()},
+        }
+        loader = DataLoader(WithNoise(), 4, sampler=LazyDraws(), **options[entry])
+        track = hpctrain.track(model, optimizer, loader=loader, out=out, comm=comm)
+        for _ in track.epochs(5):
+            for batch in loader:
+                optimizer.zero_grad()
+                model(batch).sum().backward()
+                optimizer.step()
+                seen.append(batch.T.tolist())
+                if len(seen) == stop_at:
+                    framework_runs.stop(comm)
+        track.join()
+
+    whole, parts = [], []
+    framework_runs.run(train, tmp_path / "whole", whole)
+    for stop_at in 4, 5, None:
+        framework_runs.run(train, tmp_path / "parts", parts, stop_at)
+    assert parts == whole
+    assert len({tuple(indices) for indices, _ in whole}) == len(whole)
+    assert len({tuple(noise) for _, noise in whole}) == len(whole)
 
 
 def test_a_loader_that_drops_an_early_batch_resumes_exactly(tmp_path):
