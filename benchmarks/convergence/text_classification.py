@@ -142,15 +142,12 @@ def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float) -> Re
 
 
 def format_table() -> str:
-    """Return every stored run, with its time over the Trainer's on the same nodes and seed."""
-    runs = sorted(read_results(LOG), key=lambda run: -run["nodes"])
-    peers = {(run["nodes"], run["seed"]): run for run in runs if run["method"] == "Trainer"}
+    """Return every stored run, in the order in which they ran."""
     rows = []
-    for run in runs:
-        ratio = run["seconds"] / peers[run["nodes"], run["seed"]]["seconds"]
+    for run in read_results(LOG):
         setup = [str(run["nodes"]), run["method"], str(run["steps"])]
-        rows.append([*setup, f"{run['loss']:.3f}", f"{run['seconds']:.0f} s", f"{ratio:.2f}"])
-    return markdown_table(["Nodes", "Program", "Steps", "Final loss", "Time", "Ratio"], rows)
+        rows.append([*setup, f"{run['loss']:.3f}", f"{run['seconds']:.0f} s"])
+    return markdown_table(["Nodes", "Program", "Steps", "Final loss", "Time"], rows)
 
 
 def main() -> None:

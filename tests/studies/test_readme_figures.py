@@ -9,7 +9,13 @@ from statistics import mean, median
 
 import pytest
 
-from benchmarks.convergence import distilgpt2, full_times, slow_links_report, topk_adamw
+from benchmarks.convergence import (
+    distilgpt2,
+    full_times,
+    slow_links_report,
+    text_classification,
+    topk_adamw,
+)
 from benchmarks.figures import format_rate
 from benchmarks.speed import (
     node_scaling,
@@ -49,6 +55,7 @@ STEPS = json.loads((ROOT / "benchmarks/results/real_model_step.json").read_text(
 def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
     assert full_times.format_table() in SLOW_NETWORKS.read_text()
+    assert text_classification.format_table() in SLOW_NETWORKS.read_text()
     assert real_model_step.format_table(STEPS) in OVERHEAD.read_text()
 
 
