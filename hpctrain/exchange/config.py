@@ -365,6 +365,11 @@ class TopkSettings(Scoped):
     chooses `density`. It then takes 30, or a third more than the learning rate's warm-up, but at
     most a tenth of the run.
     """
+    low_rank: int | None = Field(default=None, ge=0)
+    """The largest rank of the low-rank part: each matrix's leading directions, which every step
+    sends beside top-k's elements. Small and narrow matrices get a lower rank. 0 turns the part off.
+    By default there is none, unless top-k chooses `density`. It needs gives = "gradient".
+    """
     warmup_steps: int = Field(default=0, ge=0)
     """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per
     stage. A stage that would send at least as many bytes as a dense all-reduce uses the dense
@@ -548,6 +553,12 @@ class TopkSettings(Scoped):
             )
         if self.gives == "gradient":
             return
+        if self.low_rank:
+            raise ValueError(
+                f"exchange.low_rank = {self.low_rank} sends a part of the gradient, but with "
+                'exchange.gives = "update" top-k sends updates; drop low_rank, or set '
+                'exchange.gives = "gradient"'
+            )
         if not isinstance(optimiser, Sgd | AdamW):
             raise ValueError(
                 'exchange.gives = "update" needs optimizer.kind = "sgd" or "adamw", because top-k '

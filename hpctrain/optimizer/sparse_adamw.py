@@ -1,6 +1,7 @@
 """AdamW on a CPU that reads top-k's sum as a list of entries, and still updates every element.
 
-The norm and the clipping visit only the entries, so the update is the only pass over the model.
+The norm and the clipping visit only the entries, so the update is the only pass over the model. It
+also expands the low-rank part from its factors, a few elements at a time.
 Unlike torch's kernels, it gives bitwise identical weights on any processor and with any number of
 threads. The state is that of `AdamWOptimizer`.
 """
@@ -11,12 +12,13 @@ import functools
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 import numpy as np
 
 from hpctrain.compress.kernel_threads import map_over_items, map_over_ranges
 from hpctrain.compress.numba_fallback import ChosenKernel
+from hpctrain.compress.topk.factored_matrix import FactoredMatrix, add_product_with_numpy
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.optimizer.adamw import AdamWOptimizer
 from hpctrain.params.flat import FlatModel
@@ -33,6 +35,7 @@ _SHORT = 1 << 12
 _MIN_NORMAL = np.finfo(np.float32).tiny
 _NO_FLOATS = np.empty(0, np.float32)
 _NO_INDICES = np.empty(0, np.int64)
+_NO_FACTORS = (np.empty((0, 0), np.float32),) * 2
 
 _Arrays = tuple[np.ndarray, ...]
 
@@ -41,6 +44,8 @@ class SparseGradientSource(Protocol):
     """Interface of a gradient exchange that leaves its sum sparse."""
 
     kernel: ChosenKernel
+    low_rank_parts: dict[int, FactoredMatrix]
+    """What must be added to a sparse `summed_gradient`, by the parameter's index."""
 
     def summed_gradient(self, position: int) -> Tensor | SparseVector:
         """Return a parameter's gradient of this step, as an (N,) tensor or a coalesced vector."""
@@ -89,7 +94,9 @@ class SparseAdamWOptimizer(AdamWOptimizer):
                 blocks += [values[start : start + _BLOCK] for start in starts]
         blocks.append(np.concatenate(short))
         squares = map_over_items(_sum_squares, blocks, [len(block) for block in blocks])
-        norm = math.sqrt(math.fsum(squares))
+        for position, part in self._source.low_rank_parts.items():
+            squares.append(_sum_added_squares(part, cast("SparseVector", self._sums[position])))
+        norm = math.sqrt(max(math.fsum(squares), 0.0))
         self._clip_factor = max_norm / norm if norm > max_norm else 1.0
         return norm
 
@@ -126,11 +133,13 @@ class SparseAdamWOptimizer(AdamWOptimizer):
     def _unpack_gradient(self, position: int, gradient: np.ndarray | SparseVector) -> _Arrays:
         """Return a parameter's gradient in the form that `update_with_numpy` takes."""
         if not isinstance(gradient, SparseVector):
-            return gradient, _NO_INDICES, _NO_FLOATS, _NO_FLOATS
+            return gradient, _NO_INDICES, _NO_FLOATS, _NO_FLOATS, *_NO_FACTORS
         shares_K = self._source.overdue_shares(position, self._b1)
         if shares_K is None:
             shares_K = _NO_FLOATS
-        return _NO_FLOATS, gradient.indices_K, gradient.values_K, shares_K
+        part = self._source.low_rank_parts.get(position)
+        factors = (part.left_JR.numpy(), part.right_JC.numpy()) if part else _NO_FACTORS
+        return _NO_FLOATS, gradient.indices_K, gradient.values_K, shares_K, *factors
 
     def _compute_factors(
         self,
@@ -158,6 +167,15 @@ def _sum_squares(values: np.ndarray) -> float:
     return float(np.square(values, dtype=np.float64).sum())
 
 
+def _sum_added_squares(part: FactoredMatrix, entries: SparseVector) -> float:
+    """Return by how much the low-rank part changes the entries' squared norm."""
+    # The part's terms are orthogonal to each other, so their squared norms add up.
+    left_J = np.square(part.left_JR.numpy(), dtype=np.float64).sum(axis=1)
+    right_J = np.square(part.right_JC.numpy(), dtype=np.float64).sum(axis=1)
+    products_K = np.multiply(part.take(entries.indices_K), entries.values_K, dtype=np.float64)
+    return float((left_J * right_J).sum() + 2 * products_K.sum())
+
+
 def update_with_numpy(
     state: _Arrays, gradient: _Arrays, factors: np.ndarray, start: int, stop: int
 ) -> None:
@@ -168,27 +186,31 @@ def update_with_numpy(
     Args:
         state: The (N,) weights, first moments and second moments.
         gradient: The (N,) dense gradient, and then the (K,) ascending indices, values and overdue
-            shares of a sparse one. Those that are absent are empty.
+            shares of a sparse one, and the two factors of its low-rank part. Those that are absent
+            are empty.
         factors: The float32 scalars that are named below; they include the bias corrections.
         start: The first element.
         stop: The end of the range.
     """
-    dense_N, indices_K, values_K, shares_K = gradient
+    dense_N, indices_K, values_K, shares_K, left_JR, right_JC = gradient
     clip, beta1, rest1, beta2, rest2, root_scale, eps, shrink, rate = factors
     for first in range(start, stop, _BLOCK):
         last = min(first + _BLOCK, stop)
         params, mean, square = (vector[first:last] for vector in state)
         entries = slice(*indices_K.searchsorted((first, last)))
-        received = slice(None) if len(dense_N) else indices_K[entries] - first
-        values = dense_N[first:last] if len(dense_N) else values_K[entries]
+        received = indices_K[entries] - first
+        grad = dense_N[first:last].copy() if len(dense_N) else np.zeros(last - first, np.float32)
+        grad[received] = values_K[entries]
+        if len(left_JR):
+            add_product_with_numpy(grad, grad, left_JR, right_JC, first)
         with np.errstate(all="ignore"):
-            grad = values * clip
-            overdue = shares_K[entries] * grad if len(shares_K) else np.float32(0.0)
+            grad *= clip
+            overdue = shares_K[entries] * grad[received] if len(shares_K) else np.float32(0.0)
             mean[received] += overdue
             mean *= beta1
-            mean[received] += grad * rest1
+            mean += grad * rest1
             square *= beta2
-            square[received] += grad * rest2 * grad
+            square += grad * rest2 * grad
             params *= shrink
             params -= mean / (np.sqrt(square) * root_scale + eps) * rate
             mean[received] -= overdue

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 import numpy as np
+import torch
 
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 
@@ -142,16 +143,23 @@ class DenseRoute:
     stages: Sequence[tuple[RowHop, int | None]]
     """Each hop, with the number of sums that its rows form; None if they are passed on."""
 
-    def allreduce(self, vector_N: np.ndarray) -> Iterator[AsyncOpHandle]:
-        """Sum a vector in place, as a task of `run_together`. Collective."""
+    def allreduce(
+        self, vector_N: np.ndarray, *, in_bfloat16: bool = False
+    ) -> Iterator[AsyncOpHandle]:
+        """Sum a vector in place, as a task of `run_together`. Collective.
+
+        With `in_bfloat16`, a float32 vector is rounded for each hop.
+        """
         n = len(vector_N)
         width = -(-n // self.n_slices)  # rounded up
         rows_RB = np.zeros((self.n_slices, width), vector_N.dtype)
         rows_RB.reshape(-1)[:n] = vector_N
         for hop, n_sums in self.stages:
-            transfer = Transfer(hop, rows_RB)
-            yield transfer
-            rows_RB = transfer.received
+            if in_bfloat16:
+                rows_RB = torch.from_numpy(rows_RB).bfloat16().view(torch.int16).numpy()
+            rows_RB = yield from send_rows(hop, rows_RB)
+            if in_bfloat16:
+                rows_RB = torch.from_numpy(rows_RB).view(torch.bfloat16).float().numpy()
             if n_sums:
                 with np.errstate(all="ignore"):  # the caller looks for inf and NaN in the result
                     rows_RB = rows_RB.reshape(n_sums, len(rows_RB) // n_sums, width).sum(axis=1)

@@ -1,4 +1,4 @@
-"""numba kernels that apply top-k's received elements, for `sparse_vector.py` and sparse AdamW.
+"""numba kernels that apply top-k's sums, for sparse vectors, factored matrices and sparse AdamW.
 
 They are compiled without `fastmath`, because all ranks must get bitwise identical weights. Unsigned
 indices spare numba its test for negative ones, which would keep a loop from being vectorized.
@@ -14,6 +14,7 @@ from hpctrain.compress.topk.select_numba import FLOATS, INTEGERS, prefetch
 
 _UPDATE_TILE = 512
 """The number of elements that are made dense at a time, in the first-level cache."""
+_PRODUCT_TILE = 2048
 _ENTRIES_AHEAD = 32
 _MIN_NORMAL = np.finfo(np.float32).tiny
 
@@ -122,38 +123,87 @@ def add_squares(indices_K, values_K, counts_R, rows_R, columns_C):  # type: igno
         rows_R[row] = total
 
 
+_FACTOR = float32[:, ::1]
+
+
+@inlined
+def _add_product(out_N, left_JR, right_JC, start):  # type: ignore[no-untyped-def]
+    """Add the elements of the factors' product from `start` on, two terms in each pass."""
+    width = right_JC.shape[1]
+    done = 0
+    while done < len(out_N):
+        row, column = divmod(start + done, width)
+        length = min(width - column, len(out_N) - done)
+        for j in range(0, len(left_JR), 2):
+            first, second = left_JR[j, row], left_JR[j + 1, row]
+            for i in range(uint64(length)):
+                at, c = uint64(done) + i, uint64(column) + i
+                out_N[at] = out_N[at] + first * right_JC[j, c] + second * right_JC[j + 1, c]
+        done += length
+
+
+@kernel(void(FLOATS, FLOATS, _FACTOR, _FACTOR, int64), allocates=False)
+def add_product(source_N, out_N, left_JR, right_JC, start):  # type: ignore[no-untyped-def]
+    """Run `add_product_with_numpy` of `factored_matrix.py`."""
+    for first in range(0, len(out_N), _PRODUCT_TILE):
+        tile_T = out_N[first : first + _PRODUCT_TILE]
+        if source_N.ctypes.data != out_N.ctypes.data:
+            for i in range(uint64(len(tile_T))):
+                tile_T[i] = source_N[uint64(first) + i]
+        _add_product(tile_T, left_JR, right_JC, start + first)
+
+
+@kernel(FLOATS(INTEGERS, _FACTOR, _FACTOR))
+def take_from_product(indices_K, left_JR, right_JC):  # type: ignore[no-untyped-def]
+    """Return the elements of the factors' product at ascending indices."""
+    width = right_JC.shape[1]
+    values_K = np.empty(len(indices_K), np.float32)
+    row = 0
+    for entry in range(len(indices_K)):
+        while indices_K[entry] >= (row + 1) * width:
+            row += 1
+        column = uint64(indices_K[entry] - row * width)
+        total = float32(0.0)
+        for j in range(uint64(len(left_JR))):
+            total += left_JR[j, uint64(row)] * right_JC[j, column]
+        values_K[entry] = total
+    return values_K
+
+
 _STATE = types.UniTuple(FLOATS, 3)
-_GRADIENT = types.Tuple((FLOATS, INTEGERS, FLOATS, FLOATS))
+_GRADIENT = types.Tuple((FLOATS, INTEGERS, FLOATS, FLOATS, _FACTOR, _FACTOR))
 
 
 @kernel(void(_STATE, _GRADIENT, FLOATS, int64, int64))
 def update_with_adamw(state, gradient, factors, start, stop):  # type: ignore[no-untyped-def]
     """Run `update_with_numpy` of `optimizer/sparse_adamw.py`, which describes the arguments."""
     params_N, exp_avg_N, exp_avg_sq_N = state
-    dense_N, indices_K, values_K, shares_K = gradient
+    dense_N, indices_K, values_K, shares_K, left_JR, right_JC = gradient
     clip, beta1, rest1, beta2, rest2, root_scale, eps, shrink, rate = factors
     zero = float32(0.0)
     grad_T = np.zeros(_UPDATE_TILE, np.float32)
-    overdue_T = np.zeros(_UPDATE_TILE, np.float32)
+    shares_T = np.zeros(_UPDATE_TILE, np.float32)
     entry = uint64(_bisect(indices_K, 0, len(indices_K), start))
     for first in range(start, stop, _UPDATE_TILE):
         length = uint64(min(_UPDATE_TILE, stop - first))
         if len(dense_N):
             for i in range(length):
-                grad_T[i] = dense_N[uint64(first) + i] * clip
+                grad_T[i] = dense_N[uint64(first) + i]
         while entry < uint64(len(indices_K)):
             offset = uint64(indices_K[entry] - first)
             if offset >= length:
                 break
-            grad_T[offset] = values_K[entry] * clip
+            grad_T[offset] = values_K[entry]
             if len(shares_K):
-                overdue_T[offset] = shares_K[entry] * grad_T[offset]
+                shares_T[offset] = shares_K[entry]
             entry += uint64(1)
+        if len(left_JR):
+            _add_product(grad_T[:length], left_JR, right_JC, first)
 
         for i in range(length):
             at = uint64(first) + i
-            grad = grad_T[i]
-            overdue = overdue_T[i]
+            grad = grad_T[i] * clip
+            overdue = shares_T[i] * grad
             mean = (exp_avg_N[at] + overdue) * beta1 + grad * rest1
             square = exp_avg_sq_N[at] * beta2 + grad * rest2 * grad
             direction = mean / (np.sqrt(square) * root_scale + eps)
@@ -162,4 +212,4 @@ def update_with_adamw(state, gradient, factors, start, stop):  # type: ignore[no
             exp_avg_N[at] = zero if abs(mean) < _MIN_NORMAL else mean
             exp_avg_sq_N[at] = zero if square < _MIN_NORMAL else square
             grad_T[i] = zero
-            overdue_T[i] = zero
+            shares_T[i] = zero

@@ -71,6 +71,7 @@ class AdamBookkeeping:
         self._dense_steps = config.dense_steps or 0
         if self.rule:
             self.rule.density = config.density
+            self.rule.has_low_rank_part = bool(config.low_rank)
             self.rule.is_portable = config.values == "log4" and self._flat.device.type == "cpu"
 
     def weights(self, shard: ShardLayout) -> SelectionWeights | None:

@@ -71,6 +71,8 @@ class _Received:
     """A lower bound on the probability that an element is sent in a step."""
     entries: SparseVector | None
     """Those elements, coalesced; None if the whole matrix is to be visited."""
+    is_received_RC: Tensor | None
+    """True at those elements, if there are no `entries` and a low-rank part fills the others."""
 
 
 class AdamRule:
@@ -92,12 +94,15 @@ class AdamRule:
         table_finder: Finds the lookup tables in the gradients.
         loss_scale: The factor of a `GradScaler` on the gradients that are being exchanged.
         density: The fraction of the elements that a node sends, after any warm-up.
+        has_low_rank_part: True if the optimizer's gradient also holds a low-rank part. That has not
+            waited, so only the elements that top-k has delivered are corrected.
         is_portable: True if the weights must be bitwise identical on all CPUs, because messages are
             decoded with them. The order of torch's sums depends on the processor's vector width.
     """
 
     def __init__(self, flat: FlatModel, positions: Sequence[int], density: float = 1.0) -> None:
         self.density = density
+        self.has_low_rank_part = False
         self.is_portable = False
         self._flat = flat
         self._matrices: dict[int, _Matrix] = {}
@@ -105,10 +110,7 @@ class AdamRule:
         n_factors = 0
         for position in positions:
             region = flat.slices[position]
-            # Leading dimensions of size 1, as in a position embedding, are skipped: with a single
-            # row, C would describe single elements.
-            height = next((size for size in flat.shapes[position] if size > 1), 1)
-            width = (region.stop - region.start) // height
+            height, width = as_matrix_shape(flat.shapes[position])
             rows = slice(n_factors, n_factors + height)
             columns = slice(rows.stop, rows.stop + width)
             self._matrices[position] = _Matrix(height, width, rows, columns)
@@ -211,12 +213,17 @@ class AdamRule:
                 counts_R, rows_R, columns_C = _sum_dense_squares(sum_RC, portable=self.is_portable)
                 fresh += [rows_R / matrix.width, columns_C / matrix.height]
             entries = sparse.get(position)
-            if position in earlier:
-                counts_R = torch.maximum(counts_R, earlier[position].counts_R)
+            marked: list[Tensor | SparseVector | None] = [total]
+            if before := earlier.get(position):
+                counts_R = torch.maximum(counts_R, before.counts_R)
                 entries = None
+                marked.append(before.entries or before.is_received_RC)
+            is_received_RC = None
+            if self.has_low_rank_part and entries is None and densities[position] < 1.0:
+                is_received_RC = _mark_nonzeros(marked).view(matrix.height, -1)
             # No element can have been in the residual for more steps than the run has made.
             min_rate = max(densities[position], 1 / (step + 1))
-            self._received[position] = _Received(counts_R, min_rate, entries)
+            self._received[position] = _Received(counts_R, min_rate, entries, is_received_RC)
 
         fresh_F = torch.cat(fresh).div_(self.loss_scale**2).clamp_(max=_MAX_SQUARE).float()
         decayed_F = self.squares_F * _SQUARES_DECAY
@@ -286,9 +293,11 @@ class AdamRule:
                 if moment.maximize:
                     shares_R.neg_()
                 if received.entries is None or moment_RC.dtype != torch.float32:
-                    stack.enter_context(
-                        _adding_dense(moment_RC, gradient_RC, shares_R, grad_scale, found_inf)
-                    )
+                    keep = received.is_received_RC
+                    if self.has_low_rank_part and received.entries:
+                        keep = _mark_nonzeros([received.entries]).view_as(moment_RC)
+                    arguments = moment_RC, gradient_RC, shares_R, grad_scale, found_inf, keep
+                    stack.enter_context(_adding_dense(*arguments))
                 elif not found_inf:  # on a CPU, reading the flag costs nothing
                     if grad_scale is not None:
                         shares_R /= grad_scale
@@ -302,6 +311,26 @@ class AdamRule:
             return torch.view_as_real(tensor)
         is_channels_last = not self._flat.parameters[position].is_contiguous()
         return tensor.movedim(1, -1) if is_channels_last else tensor
+
+
+def as_matrix_shape(shape: torch.Size) -> tuple[int, int]:
+    """Return the rows and columns of a parameter that is viewed in the order of its memory."""
+    # Leading dimensions of size 1, as in a position embedding, are skipped: with a single row, a
+    # column would be a single element.
+    height = next((size for size in shape if size > 1), 1)
+    return height, shape.numel() // height
+
+
+def _mark_nonzeros(vectors: Sequence[Tensor | SparseVector | None]) -> Tensor:
+    """Return an (N,) mask of the elements that are not zero in one of the vectors."""
+    masks = []
+    for vector in vectors:
+        if isinstance(vector, SparseVector):
+            masks.append(torch.zeros(vector.n, dtype=torch.bool, device="cpu"))
+            masks[-1].numpy()[vector.indices_K] = True
+        elif vector is not None:
+            masks.append(vector.flatten() != 0)
+    return functools.reduce(torch.logical_or, masks)
 
 
 @functools.lru_cache(maxsize=64)
@@ -358,6 +387,7 @@ def _adding_dense(
     shares_R: Tensor,
     grad_scale: Tensor | None,
     found_inf: Tensor | None,
+    is_received_RC: Tensor | None,
 ) -> Iterator[None]:
     """Add each row's share of the gradient to the moment, within a `with` block.
 
@@ -365,8 +395,11 @@ def _adding_dense(
     """
 
     def add(factors_R: Tensor, sign: int) -> None:
-        finite_RC = gradient_RC if found_inf is None else gradient_RC.where(found_inf == 0, 0.0)
-        moment_RC.addcmul_(finite_RC, factors_R.unsqueeze(1), value=sign)
+        is_added = is_received_RC
+        if found_inf is not None:
+            is_added = found_inf == 0 if is_added is None else is_added & (found_inf == 0)
+        added_RC = gradient_RC if is_added is None else gradient_RC.where(is_added, 0.0)
+        moment_RC.addcmul_(added_RC, factors_R.unsqueeze(1), value=sign)
 
     add(shares_R if grad_scale is None else shares_R / grad_scale, sign=1)
     try:

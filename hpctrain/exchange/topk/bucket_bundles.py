@@ -15,8 +15,8 @@ class BucketBundles:
     """Collects the buckets that travel together after the backward pass. All methods are local.
 
     These are all sparse buckets if none can start early, and otherwise only the last one, which
-    takes the small dense parameters along. All ranks start their buckets in the same order, so they
-    form the same bundle.
+    takes the small dense parameters and the low-rank factors along. All ranks start their buckets
+    in the same order, so they form the same bundle.
 
     Args:
         senders: The nodes or ranks that select elements.
@@ -28,6 +28,8 @@ class BucketBundles:
 
     Attributes:
         phases: The communicators for `ShardStep.phases`.
+        factor_route: The hops of the low-rank factors.
+        has_factors: True if this step has a low-rank part.
         last: The buckets of this step's bundle so far, in the order in which they became ready.
     """
 
@@ -46,22 +48,25 @@ class BucketBundles:
         self.phases = cast("list[Communicator]", bundling) if kind else senders.phase_comms
 
         self._has_leaders = leaders is not None
+        stages = [(bundling[0].alltoall_hop, 1), (bundling[1].allgather_hop, None)]
+        through_owners = DenseRoute(senders.count, stages)
         self._route: DenseRoute | None = None
         if leaders and leaders.routes:
             self._route = leaders.routes.dense_route(gathers=leaders.gathers)
         elif kind == "owner":
-            stages = [(bundling[0].alltoall_hop, 1), (bundling[1].allgather_hop, None)]
-            self._route = DenseRoute(senders.count, stages)
+            self._route = through_owners
         elif kind == "gather" and senders.count == 2:  # more senders would exceed a ring's bytes
             self._route = DenseRoute(1, [(bundling[0].allgather_hop, 1)])
+        self.factor_route = self._route or through_owners
         self._small_bucket = small_bucket if leaders or self._route else None
-        self.begin_step((), is_timed=False)
+        self.begin_step((), is_timed=False, wants_factors=False)
 
-    def begin_step(self, is_dense: Sequence[bool], *, is_timed: bool) -> None:
+    def begin_step(self, is_dense: Sequence[bool], *, is_timed: bool, wants_factors: bool) -> None:
         """Start a new bundle. With `is_timed`, each bucket travels alone."""
         self._is_dense = is_dense
         self._n_sparse_left = is_dense.count(False)
         self._bundles = self._is_builtin and self._n_sparse_left > 0 and not is_timed
+        self.has_factors = wants_factors and self._bundles
         self.last: list[int] = []
 
     def take(self, bucket: int) -> bool:
@@ -70,8 +75,8 @@ class BucketBundles:
             joins = bucket == self._small_bucket
         else:
             self._n_sparse_left -= 1
-            takes_small_along = self._n_sparse_left == 0 and self._small_bucket is not None
-            joins = takes_small_along or not self._overlaps
+            has_passengers = self._small_bucket is not None or self.has_factors
+            joins = (self._n_sparse_left == 0 and has_passengers) or not self._overlaps
         if self._bundles and joins:
             self.last.append(bucket)
         return self._bundles and joins

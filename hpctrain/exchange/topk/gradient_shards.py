@@ -68,6 +68,7 @@ _FLOAT32_BYTES = 4
 _FLOAT64_BYTES = 8
 _INT4_SHARE = (SCALE_BYTES + CODE_BYTES) / (CHUNK * _FLOAT32_BYTES)
 """The bytes of a quantized vector, as a share of its bytes in float32."""
+_BFLOAT16_SHARE = 0.5
 _CACHE_LINE_BYTES = 64
 
 
@@ -420,7 +421,9 @@ class GradientShards(ABC):
             xi=math.sqrt(error_sq / update_sq) if update_sq else math.nan,
         )
 
-    def topk_metrics(self, modes: Sequence[BucketMode], report: TopkStepStats) -> dict[str, float]:
+    def topk_metrics(
+        self, modes: Sequence[BucketMode], n_factors: int, report: TopkStepStats
+    ) -> dict[str, float]:
         """Return this step's top-k metrics for metrics.jsonl. Local.
 
         They are the fraction of elements sent, the bytes sent, the norm of the error-feedback
@@ -428,11 +431,13 @@ class GradientShards(ABC):
 
         Args:
             modes: How each bucket was summed.
+            n_factors: The number of elements in the low-rank factors.
             report: The result of `read_combined_stats`.
         """
-        choices = tuple(modes), [shard.k for shards in self.by_bucket for shard in shards]
+        counts = [shard.k for shards in self.by_bucket for shard in shards]
+        choices = tuple(modes), n_factors, counts
         if choices != self._traffic[0]:
-            self._traffic = choices, self._count_traffic(modes)
+            self._traffic = choices, self._count_traffic(modes, n_factors)
         metrics = dict(self._traffic[1])
         # NaN marks a value that this step did not measure.
         if not math.isnan(report.residual_sq):
@@ -441,11 +446,14 @@ class GradientShards(ABC):
             metrics["xi"] = report.xi
         return metrics
 
-    def _count_traffic(self, modes: Sequence[BucketMode]) -> dict[str, float]:
+    def _count_traffic(self, modes: Sequence[BucketMode], n_factors: int) -> dict[str, float]:
         n_senders = self.senders.count
         sent_elements = 0
         between_groups = 0
-        sent_bytes = 0.0
+        sent_bytes = _BFLOAT16_SHARE * _ring_allreduce_bytes(n_factors, n_senders)
+        if self._leaders:
+            nbytes = self._leaders.bytes_between_groups(n_factors, n_senders, self._coding, 0)
+            between_groups += round(_BFLOAT16_SHARE * nbytes)
         for shards, mode in zip(self.by_bucket, modes, strict=True):
             dense = mode != "sparse"
             share = _INT4_SHARE if mode == "quantized" else 1
@@ -482,6 +490,8 @@ class GradientShards(ABC):
         sender = "node" if self.senders.by_node else "rank"
         text = f"{self.kind} of {config.density:.3g} of the elements per {sender}"
         text += f", {config.index} and {config.values}"
+        if config.low_rank:
+            text += f", with a low-rank part of rank {config.low_rank}"
         if config.dense_steps:
             precision = "4 bits" if config.quantizes_dense_steps else "float32"
             text += f", after {config.dense_steps} dense steps in {precision}"

@@ -22,18 +22,28 @@ _Config = TypeVar("_Config", bound="ExchangeSettings")
 _MIN_SENDERS = 3
 _PERCENT_PER_SENDER = 1
 _MAX_PERCENT = 5
+_MAX_PERCENT_WITH_PART = 3
+_MAX_RANK = 4
+_ELEMENTS_PER_FACTOR_ELEMENT = 24
+"""The least ratio of a matrix's size to its factors', which so cost at most 2/3 bit per element."""
 _COMPACT_FORMATS = {"index": "elias_fano", "values": "log4"}
 _USUAL_DENSE_STEPS = 30
 _WARMUPS_PER_START = 4 / 3
 """The start outlasts the learning rate's warm-up by a third, since its peak is most sensitive."""
 _MAX_DENSE_SHARE = 0.1
-_KEYS = ("density", "index", "values", "dense_steps")
+_KEYS = ("density", "index", "values", "dense_steps", "low_rank")
 _COUNTER_PREFIX = "chosen_"
 
 
-def choose_density(n_senders: int) -> float:
+def choose_density(n_senders: int, *, has_part: bool = True) -> float:
     """Return the density for Adam on this many selecting nodes, if there are more than two."""
-    return min(_PERCENT_PER_SENDER * n_senders, _MAX_PERCENT) / 100
+    max_percent = _MAX_PERCENT_WITH_PART if has_part else _MAX_PERCENT
+    return min(_PERCENT_PER_SENDER * n_senders, max_percent) / 100
+
+
+def choose_rank(rows: int, columns: int, max_rank: int = _MAX_RANK) -> int:
+    """Return the rank of a matrix's low-rank part, which is 0 for a very narrow matrix."""
+    return min(max_rank, rows * columns // (_ELEMENTS_PER_FACTOR_ELEMENT * (rows + columns)))
 
 
 def choose_dense_steps(total_steps: float = math.inf, lr_warmup_steps: float = 0.0) -> int:
@@ -76,7 +86,8 @@ class NodeDefaults:
         is_set_by_user = names_other_format or bool(named & {"density", "warmup_steps"})
         self.chosen = {}
         if config.takes_node_defaults and n_senders >= _MIN_SENDERS and not is_set_by_user:
-            amounts = {"density": choose_density(n_senders), "dense_steps": self._dense_steps}
+            density = choose_density(n_senders, has_part=config.low_rank != 0)
+            amounts = {"density": density, "dense_steps": self._dense_steps, "low_rank": _MAX_RANK}
             self.chosen = amounts | _COMPACT_FORMATS
 
     def fit_to_run(self, total_steps: float, lr_warmup_steps: float = 0.0) -> None:

@@ -12,7 +12,8 @@ needs the whole gradient, and `finish` waits for it. The buckets that start afte
 share one task and its messages (`BucketBundles`). `apply` runs the last stage.
 
 With Adam on many nodes, `NodeDefaults` chooses the density and the formats, and `DenseStart` takes
-the place of the stages 2 and 3 in the first steps.
+the place of the stages 2 and 3 in the first steps. After them, `LowRankPart` takes its part out of
+each gradient before stage 1, and the part's sum is added after stage 4.
 
 With groups of nodes, as in configs/full.toml, the collective is `SliceLeaderCollective`. Otherwise
 it is one of `gradient_shards.KINDS`. GPUs have their own versions of all of them.
@@ -33,6 +34,7 @@ import torch
 
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
+from hpctrain.compress.topk.factored_matrix import FactoredMatrix
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
@@ -42,6 +44,7 @@ from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.adam_bookkeeping import AdamBookkeeping
+from hpctrain.exchange.topk.adam_rule import as_matrix_shape
 from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.cpu_shards import CpuShards
@@ -51,6 +54,7 @@ from hpctrain.exchange.topk.gpu_shards import GpuShards
 from hpctrain.exchange.topk.gradient_route import choose_route
 from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShards, OwnShard
 from hpctrain.exchange.topk.group_routing import GroupRouting
+from hpctrain.exchange.topk.low_rank import LowRankPart
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, SharedMemorySum
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
@@ -155,6 +159,9 @@ class TopkExchange(Exchange):
         self._defaults = context.node_defaults or NodeDefaults()
         self._job_senders = self._senders.count_in_largest_replica(context.scopes, config.scope)
         self._dense_start: DenseStart | None = None
+        self._low_rank: LowRankPart | None = None
+        self.low_rank_parts: dict[int, FactoredMatrix] = {}
+        """The last step's parts that the optimizer must add to a sparse `summed_gradient`."""
         self._shift: WeightShift | None = None
         optimizer = context.optimiser
         if self.gives == "update" and isinstance(optimizer, AdamW):
@@ -258,7 +265,27 @@ class TopkExchange(Exchange):
         if self._shards.is_builtin:
             self._shards.use_settings(config, self._adam.weights)
             self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
+        self._low_rank = self._make_low_rank_part(config)
         self.algorithm = self._describe_algorithm()
+
+    def _make_low_rank_part(self, config: TopkSettings) -> LowRankPart | None:
+        """Return the low-rank part, or None if no matrix has one. Local."""
+        if not config.low_rank:
+            return None
+        if not self._shards.is_builtin:
+            raise ConfigError("your own sparse collective cannot carry factors; drop low_rank")
+        shapes = {
+            position: as_matrix_shape(shape)
+            for position, shape in enumerate(self._flat.shapes)
+            if shape.numel() and not config.comes_last(shape)
+        }
+        part = LowRankPart(shapes, config.low_rank, self._flat.grads_P.device, self.kernel)
+        return part if part.places else None
+
+    @property
+    def _active_part(self) -> LowRankPart | None:
+        """The low-rank part, unless this step is dense."""
+        return self._low_rank if self._bundles.has_factors else None
 
     def shift_parameters(self) -> None:
         if self._shift:
@@ -279,7 +306,11 @@ class TopkExchange(Exchange):
             self._use_chosen_settings()
         self._policy.choose_k_and_modes(self._step)
         self._pipeline.sequential = self._policy.is_timing_buckets
-        self._bundles.begin_step(self._policy.is_dense, is_timed=self._pipeline.sequential)
+        self._bundles.begin_step(
+            self._policy.is_dense,
+            is_timed=self._pipeline.sequential,
+            wants_factors=self._low_rank is not None,
+        )
         self._armed = True
         if self.starts_early:
             self._bucket_hooks.arm()
@@ -309,7 +340,8 @@ class TopkExchange(Exchange):
         self._exposed_s = time.perf_counter() - began
         self._senders.report_bytes_sent(self._comm.ledger, self._exposed_s)
         self._stats = self._shards.read_combined_stats()
-        return self._stats.finite
+        part = self._active_part
+        return self._stats.finite and (part is None or part.is_finite)
 
     def apply(self, *, keep: bool, unreached: Sequence[int] = ()) -> Sequence[int]:
         """Apply the summed top-k elements to the weights or the gradient. Collective.
@@ -330,6 +362,7 @@ class TopkExchange(Exchange):
             if self.adam_rule:
                 densities = self._policy.densities(self._buckets) if self.selects else {}
                 self._adam.record_step(self._step, self.summed_gradient, densities)
+            self._add_low_rank_parts()
             self._record_metrics(modes)
             self._policy.retune_k_and_modes(
                 proposed_k=self._stats.proposed_k,
@@ -366,6 +399,8 @@ class TopkExchange(Exchange):
         if self._rollback is None:
             self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
             self._adam.take_snapshot(self._step)
+            if self._low_rank:
+                self._low_rank.snapshot_F = self._low_rank.powers_F
             for part in self._shards.iter_objects_with_residual():
                 part.take_residual_snapshot()
 
@@ -377,6 +412,8 @@ class TopkExchange(Exchange):
         for part in self._shards.iter_objects_with_residual():
             part.roll_back_residual()
         self._adam.roll_back()
+        if self._low_rank:
+            self._low_rank.set_powers(self._low_rank.committed_powers())
         self.drop_residual_snapshot()
         if self._armed:  # choose k again for the restored step number
             self.arm(self._lr)
@@ -384,6 +421,8 @@ class TopkExchange(Exchange):
     def drop_residual_snapshot(self) -> None:
         self._rollback = None
         self._adam.drop_snapshot()
+        if self._low_rank:
+            self._low_rank.snapshot_F = None
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
 
@@ -410,7 +449,8 @@ class TopkExchange(Exchange):
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
         adam = self._adam.state()
         counters |= adam.counters | self._defaults.counters | self._routing.counters
-        return State(pack_state(self._shards) | adam.tensors, counters)
+        bases = self._low_rank.state() if self._low_rank else State()
+        return State(pack_state(self._shards) | adam.tensors | bases.tensors, counters)
 
     def load_state(self, state: State) -> None:
         """Restore top-k's error-feedback residuals and optimizer moments from a checkpoint. Local.
@@ -443,11 +483,17 @@ class TopkExchange(Exchange):
         if self._chosen is not self._defaults.chosen or self.adam_rule is not self._adam.rule:
             self._use_chosen_settings()
         self._adam.load_state(state)
+        if self._low_rank:
+            self._low_rank.load_state(state)
         self._policy.restore_k_and_modes(state.counters)
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients."""
         self._adam.observe_gradients(self._step, self._buckets[bucket].parameters, self._borrowed)
+        if part := self._active_part:
+            for position in self._buckets[bucket].parameters:
+                if position in part.places:
+                    self._take_low_rank_part(part, position)
         is_timed = self._pipeline.sequential
         self._node_sum.start(bucket, is_timed=is_timed)
         if feedback := self._cpu_feedback.get(bucket):
@@ -463,6 +509,35 @@ class TopkExchange(Exchange):
             self._start_dense_gpu_bucket(self._gpu_sums, bucket)
         else:
             self._pipeline.start(bucket, self._sum_buckets([bucket]))
+
+    def _take_low_rank_part(self, part: LowRankPart, position: int) -> None:
+        """Take the low-rank part out of this rank's gradient of a parameter. Local."""
+        if (borrowed_N := self._borrowed.get(position)) is not None:
+            part.take_from(position, borrowed_N, borrowed_N, self._borrowed_scale)
+            return
+        region = self._flat.slices[position]
+        parameter = self._flat.parameters[position]
+        ((_, gradient_N),) = self._flat.gradient_parts(region.start, region.stop)
+        rest_N = gradient_N
+        gradients = self._flat.autograd_gradients
+        if gradients and gradients.is_read_in_place(parameter):
+            # Autograd's tensor may share its memory with one that the backward pass still needs.
+            rest_N = torch.empty_like(gradient_N)
+            parameter.grad = rest_N.as_strided(parameter.shape, parameter.stride())
+        part.take_from(position, gradient_N, rest_N, scale=1.0)
+
+    def _add_low_rank_parts(self) -> None:
+        """Add the part of the summed gradient to top-k's sum, or leave that to AdamW. Local."""
+        self.low_rank_parts = {}
+        if not (part := self._active_part):
+            return
+        for position, matrix in part.apply().items():
+            is_sparse = isinstance(self.summed_gradient(position), SparseVector)
+            if is_sparse and self.route.target == "entries":
+                self.low_rank_parts[position] = matrix
+            else:
+                gradient_N = self._writer.dense_gradient(position)
+                matrix.add_to(gradient_N, gradient_N)
 
     def _start_dense_gpu_bucket(self, sums: GpuDenseSums, bucket: int) -> None:
         """Launch a bucket's NCCL all-reduce from this thread, or else defer it to `finish`."""
@@ -501,7 +576,10 @@ class TopkExchange(Exchange):
             divisor = 1
         yield from self._node_sum.complete(buckets, divisor)
 
-        tasks = []
+        tasks: list[BucketTask] = []
+        if (part := self._active_part) and buckets is self._bundles.last:
+            route = self._bundles.factor_route
+            tasks.append(part.sum_factors(self._senders, route, scale=lr / divisor))
         for bucket in buckets:
             own = self._shards.own.get(bucket)  # None if this node has more ranks than shards
             if own:
@@ -616,7 +694,8 @@ class TopkExchange(Exchange):
         self._adam.discard_step()
 
     def _record_metrics(self, modes: Sequence[BucketMode]) -> None:
-        self._metrics = self._shards.topk_metrics(modes, self._stats)
+        n_factors = len(part.powers_F) if (part := self._active_part) else 0
+        self._metrics = self._shards.topk_metrics(modes, n_factors, self._stats)
         self._metrics |= self._policy.timing_overhead_metrics()
         self._metrics |= self._node_sum.metrics_to_log()
 

@@ -118,6 +118,10 @@ class UpdateWriter(ABC):
 
     def summed_gradient(self, position: int) -> Tensor | SparseVector:
         """Return a parameter's written gradient: (N,), or coalesced if its entries are known."""
+        return self.dense_gradient(position)
+
+    def dense_gradient(self, position: int) -> Tensor:
+        """Return the (N,) memory in which the optimizer finds a parameter's gradient."""
         return self._flat.grads_P[self._flat.slices[position]]
 
 
@@ -163,12 +167,12 @@ class CpuUpdateWriter(UpdateWriter):
             if keeps_entries:
                 self._sparse_sums[position] = part
             if self._writes_gradient:
-                part.add_to(self._dense_gradient(position).zero_().numpy())
+                part.add_to(self.dense_gradient(position).zero_().numpy())
 
     def summed_gradient(self, position: int) -> Tensor | SparseVector:
-        return self._sparse_sums.get(position) or self._dense_gradient(position)
+        return self._sparse_sums.get(position) or self.dense_gradient(position)
 
-    def _dense_gradient(self, position: int) -> Tensor:
+    def dense_gradient(self, position: int) -> Tensor:
         if position in self._borrowed:
             return self._borrowed[position]
         return self._flat.grads_P[self._flat.slices[position]]

@@ -171,9 +171,11 @@ def test_the_adamw_kernel_rounds_like_numpy_and_leaves_no_subnormal_moment():
     values_K, shares_K = rng.random((2, 900), np.float32)
     none = values_K[:0]
     factors = np.array([0.7, 0.9, 0.1, 0.99, 0.01, 3.0, 1e-8, 0.999, 0.01], np.float32)
+    no_part = [np.empty((0, 0), np.float32)] * 2
+    part = [rng.standard_normal((4, length), np.float32) for length in (367, 109)]
     sparse = none, indices_K, values_K, shares_K
     dense = start_3N[0], indices_K[:0], none, none
-    for gradient in (sparse, dense):
+    for gradient in ((*sparse, *no_part), (*sparse, *part), (*dense, *no_part)):
         expected_3N, found_3N = start_3N.copy(), start_3N.copy()
         update_with_numpy(tuple(expected_3N), gradient, factors, 0, n)
         for start, stop in [(0, 5), (5, 20_000), (20_000, n)]:
