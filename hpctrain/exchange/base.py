@@ -69,6 +69,12 @@ class Exchange:
             positions: The indices of the parameters whose first moment in Adam can be reached.
         """
 
+    def note_progress(self, done: int, total: int) -> None:
+        """Tell the exchange between two optimizer steps how far the run has come. Local.
+
+        Both numbers have one unit, such as samples or batches, and are equal on all its ranks.
+        """
+
     def shift_parameters(self) -> None:
         """Hook that may temporarily shift the weights before a step's forward passes. Collective.
 
@@ -232,7 +238,7 @@ def adopt_exchange(built: object) -> Exchange:
         defaults = Exchange()
         attributes = ("always_has_residual", "adam_rule", "parameter_without_adam")
         missing = [name for name in attributes if not hasattr(built, name)]
-        for name in (*missing, "enable_adam_rule", "borrow_gradient"):
+        for name in (*missing, "enable_adam_rule", "note_progress", "borrow_gradient"):
             if hasattr(built, "__dict__"):
                 vars(built)[name] = getattr(defaults, name)
             else:  # the class has slots

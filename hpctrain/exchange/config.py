@@ -360,10 +360,14 @@ class TopkSettings(Scoped):
     chooses `dense_steps`, `index` and `values`.
     """
     dense_steps: int | None = Field(default=None, ge=0)
-    """Number of steps at the start that send all elements: in 4 bits with error feedback, or in
-    float32 with gives = "update" or feedback = false. By default there are none, unless top-k
+    """Number of optimizer steps at the start that send all elements: in 4 bits with error feedback,
+    or in float32 with gives = "update" or feedback = false. By default there are none, unless top-k
     chooses `density`. It then takes 30, or a third more than the learning rate's warm-up, but at
     most a tenth of the run.
+    """
+    dense_share: float | None = Field(default=None, gt=0.0, le=1.0)
+    """Share of the run after which `dense_steps` end early, as they may if the batch grows or a
+    script accumulates. It is 0.1 if top-k chooses `dense_steps`; otherwise there is no limit.
     """
     low_rank: int | None = Field(default=None, ge=0)
     """The largest rank of the low-rank part: each matrix's leading directions, which every step

@@ -92,6 +92,7 @@ class Trainer:
             decision = self.choose_next_batch_size()
             if drops_last and self._skip_incomplete_batch(decision.batch_global):
                 continue  # the epoch or the run has ended
+            ctx.exchange.note_progress(*self._measure_progress(decision.batch_global))
             with profile_marks.mark(profile_marks.INPUT):
                 batch = ctx.loader.next_batch(decision.batch_global, ctx.clock.samples_left)
             if batch.batch_global < decision.batch_global and self._checks_last_batch:
@@ -118,6 +119,18 @@ class Trainer:
         self._save_final_checkpoint(stopped=False)
         evaluator.run_validation()
         return None
+
+    def _measure_progress(self, batch_global: int) -> tuple[int, int]:
+        """Return the work done and the length of the run, in steps or in samples. Local."""
+        clock = self.ctx.clock
+        if clock.total_steps is not None:
+            return clock.local_step, clock.total_steps
+        # Weighing all steps with the current batch bounds their share of the steps too, if it grew.
+        done = clock.local_step * batch_global
+        # Otherwise the clock includes samples that were skipped, or that faster replicas took.
+        if not (self.ctx.config.data.drop_last or clock.asynchronous):
+            done = max(done, clock.samples)
+        return done, clock.total_samples
 
     def _skip_incomplete_batch(self, batch_global: int) -> bool:
         """Skip the next batch if it is too small, and return whether it was. Local."""

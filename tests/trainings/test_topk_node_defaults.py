@@ -7,6 +7,7 @@ import json
 import math
 import mmap
 import shutil
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -15,11 +16,13 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import hpctrain
+from hpctrain.batch import Replay
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.config.resume_check import is_run_complete
 from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.exchange import Topk
+from hpctrain.exchange.topk.adam_rule import AdamRule
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import (
     ProcessGroupInfo,
@@ -167,6 +170,42 @@ def test_a_replay_is_bitwise(by_plan, tmp_path):
     assert losses(tmp_path / "run") == losses(reference)
 
 
+def with_batches(*plan, **keys):
+    """Return a run whose first batch size alone would give it 10 dense steps."""
+    return TREE | {
+        "batch": {"kind": "replay", "plan": [list(entry) for entry in plan]},
+        "exchange": TOPK | keys,
+        "train": {"samples": 100 * plan[0][1]},
+    }
+
+
+GROWING = (0, 12), (24, 48)
+
+
+@pytest.mark.parametrize(
+    ("tree", "dense", "steps"),
+    [
+        (with_batches(*GROWING), 2, 27),
+        (with_batches(*GROWING, dense_steps=6), 6, 27),
+        (with_batches(*GROWING) | {"train": {"steps": 30}}, 3, 30),
+    ],
+    ids=["chosen", "written", "a length in steps"],
+)
+def test_a_growing_batch_keeps_the_chosen_start_to_a_tenth(tree, dense, steps):
+    folder = trained(tree, THREE).folder
+    assert (count_dense_steps(folder), lines(folder)[-1]["step"]) == (dense, steps)
+
+
+@pytest.mark.parametrize(("step", "file"), [(1, "saved"), (4, "own"), (0, "saved")])
+def test_a_start_that_ends_early_is_resumed_and_repeated_bitwise(step, file, tmp_path):
+    tree = with_batches(*GROWING) | {"checkpoint": {"every_steps": step or 4, "keep": 20}}
+    reference = trained(tree, THREE)
+    folder = stopped_at(step, reference, tmp_path / "run") if step else tmp_path / "run"
+    saved = shutil.copy(reference.folder / "config.toml", tmp_path)
+    train(tree if file == "own" else saved, 3, folder)
+    assert_equal_checkpoints(folder, reference.folder, 27)
+
+
 def test_a_complete_run_conflicts_only_with_other_settings():
     folder = trained(TREE, THREE).folder
     assert is_run_complete(folder, load_config_from_dict(TREE))
@@ -245,7 +284,7 @@ def test_a_script_fits_the_start_to_its_loop_and_says_so_once(keys, steps, tmp_p
 
 @pytest.mark.parametrize(
     ("feature", "stop_at", "dense_steps"),
-    [(None, 0, None), (None, 2, 3), ("scaler", 2, 5), ("accumulation", 2, 9), ("unfreezing", 2, 4)],
+    [(None, 0, None), (None, 2, 3), ("scaler", 2, 5), ("accumulation", 2, 5), ("unfreezing", 2, 4)],
 )
 def test_a_script_resumes_bitwise_in_the_start(feature, stop_at, dense_steps, tmp_path):
     keys = {"feature": feature, "length": 10} | ({"dense_steps": dense_steps} if stop_at else {})
@@ -267,6 +306,88 @@ def test_a_script_keeps_its_settings_on_other_nodes_and_at_another_length(before
     assert count_dense(shares) == 0
     sent = math.ceil({4: 0.04, 2: 0.01}[before] * 1280) + 56  # of the matrices, and all biases
     assert lines(tmp_path)[-1]["density"] == pytest.approx(sent / (1280 + 56))
+
+
+def run_accumulating_script(out, loop, way, stop_at=None, **keys):
+    """Train on 120 batches, three for each update. Return results like those of `run_script`."""
+
+    def program(comm):
+        generator = torch.Generator().manual_seed(0)
+        model = nn.Linear(40, 40)
+        for parameter in model.parameters():
+            parameter.data.normal_(0, 0.2, generator=generator)
+        samples = torch.randn(120, 4, 40, generator=generator.manual_seed(comm.rank))
+        optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+        loader = DataLoader(samples[:60].flatten(0, 1), batch_size=4)
+        tracked = {"loader": loader} if loop == "epochs" else {}
+        if way == "policy":
+            tracked["batch"] = Replay(plan=[[0, 36]])
+        shares = []
+        try:
+            with hpctrain.attach(model, optimizer, Topk(dense_below=100, **keys), comm) as sync:
+                sync.track(out=out, **tracked)
+                stop = get_training_services(comm).resume_manager._run_manager.stop
+                if loop == "epochs":
+                    batches = (batch for _ in sync.epochs(2) for batch in loader)
+                elif loop == "batches":
+                    batches = (samples[index] for index in sync.steps(120))
+                else:
+                    batches = (batch for step in sync.steps(40) for batch in samples[step::40])
+                for number, rows in enumerate(batches, start=1):
+                    is_due = number % 3 == 0
+                    with sync.accumulate() if way == "no_sync" and not is_due else nullcontext():
+                        (model(rows) - rows).square().mean().backward()
+                    if sync.update_due() if way == "policy" else is_due:
+                        shares.append((model.weight.grad != 0).float().mean().item())
+                        optimizer.step()
+                        optimizer.zero_grad()
+                        stop._stop_file_seen |= len(shares) == stop_at
+        except SystemExit as stopped:
+            if stopped.code != EXIT_STOPPED:
+                raise
+        return model.weight.tolist(), shares
+
+    return run_threads(3, program, node_of=THREE)[0]
+
+
+@pytest.mark.parametrize(
+    ("loop", "way", "keys", "steps"),
+    [
+        *((loop, "every pass", {}, 4) for loop in ("updates", "batches", "epochs")),
+        *((loop, "no_sync", {}, 4) for loop in ("updates", "batches", "epochs")),
+        ("epochs", "policy", {}, 4),
+        ("epochs", "every pass", {"dense_steps": 7}, 7),
+    ],
+    ids=str,
+)
+def test_the_start_does_not_depend_on_how_a_script_accumulates(loop, way, keys, steps, tmp_path):
+    _, shares = run_accumulating_script(tmp_path, loop, way, **keys)
+    assert [share > 0.3 for share in shares] == [True] * steps + [False] * (40 - steps)
+
+
+@pytest.mark.parametrize(
+    ("loop", "way", "stop_at"),
+    [("epochs", "every pass", 1), ("batches", "no_sync", 2), ("epochs", "every pass", 4)],
+)
+def test_an_accumulating_script_resumes_bitwise_around_the_start(loop, way, stop_at, tmp_path):
+    weights, shares = run_accumulating_script(tmp_path / "whole", loop, way)
+    _, before = run_accumulating_script(tmp_path / "parts", loop, way, stop_at)
+    assert len(before) <= stop_at + 1
+    resumed = run_accumulating_script(tmp_path / "parts", loop, way)
+    assert resumed == (weights, shares[len(before) :])
+
+
+def test_the_wait_of_an_element_is_bounded_in_optimizer_steps(tmp_path, monkeypatch):
+    bounds = set()
+    record_sum = AdamRule.record_sum
+
+    def record_bound(rule, read_sum, densities, step, **keys):
+        bounds.add(step)
+        record_sum(rule, read_sum, densities, step, **keys)
+
+    monkeypatch.setattr(AdamRule, "record_sum", record_bound)
+    run_accumulating_script(tmp_path, "updates", "every pass")
+    assert bounds == set(range(36))
 
 
 DDP_SCRIPT = """

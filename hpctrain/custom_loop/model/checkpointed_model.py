@@ -197,10 +197,10 @@ class CheckpointedModel:
             parts[f"sync.{name}"] = rules
         return parts
 
-    def fit_to_run(self, total_steps: float) -> None:
-        """Tell the exchange how many steps the script's loop has at most. Collective."""
+    def fit_to_run(self, total: float, count_done: Callable[[], int]) -> None:
+        """Tell the exchange the loop's batches or iterations, and how to count them. Collective."""
         if self._reducer:
-            self._reducer.fit_to_run(total_steps)
+            self._reducer.fit_to_run(total, count_done)
 
     def restore_buckets(self, name: str, stored: dict[str, State]) -> None:
         """Give the exchange the buckets that a checkpoint's counters describe. Collective."""

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.builders.exchange import build_exchange
+from hpctrain.clock import UNBOUNDED_SAMPLES
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
@@ -147,6 +148,7 @@ class LoopExchange:
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
         self._node_defaults = NodeDefaults()
+        self._read_progress: Callable[[], tuple[int, int]] | None = None
         self._prints_at_update = False
         """True until rank 0 has printed the settings that top-k has chosen. That waits for the
         first update, because a resume or the length of the loop may change them.
@@ -199,12 +201,13 @@ class LoopExchange:
         else:
             self.exchange.remove_hooks()
 
-    def fit_to_run(self, total_steps: float) -> None:
-        """Shorten top-k's dense start if the script's loop is short. Collective."""
-        if self._node_defaults.chosen and not self._node_defaults.has_begun:
-            longest = np.array([total_steps], np.float64)
+    def fit_to_run(self, total: float, count_done: Callable[[], int]) -> None:
+        """Bound top-k's dense start by the batches or iterations of a script's loop. Collective."""
+        if self._node_defaults.chosen or getattr(self._config, "dense_share", None):
+            longest = np.array([min(total, UNBOUNDED_SAMPLES)], np.float64)
             self._aux_comm.allreduce(longest, "max")
             self._node_defaults.fit_to_run(float(longest[0]))
+            self._read_progress = lambda: (count_done(), int(longest[0]))
 
     def restore_buckets(self, saved: State) -> None:
         """Restore the checkpoint's buckets and wire format. Collective.
@@ -384,6 +387,8 @@ class LoopExchange:
         self._rollback.mark_discarded(self._find_positions(parameters))
 
     def _on_update(self, step: OptimizerStep) -> None:
+        if self._read_progress:
+            self.exchange.note_progress(*self._read_progress())
         if self._prints_at_update:
             self._prints_at_update = False
             warn_user(f"exchange: {self.algorithm}")

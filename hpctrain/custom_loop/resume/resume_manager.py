@@ -119,6 +119,9 @@ class ResumeManager:
         self._length_check = UnevenLoaderLengthCheck(self.loaders, self._comm)
         self._has_warmed_up = False
         self._last_step: int | None = None
+        self._counts_batches = False
+        self._done = 0
+        """The index of the outermost `steps`, or else the batches before the current one."""
         self._has_host_buffers = False
         self._has_left_loop = False
         """True if the script has left its latest loop early."""
@@ -254,10 +257,11 @@ class ResumeManager:
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None
+            self._counts_batches = not stops
             self.listener.on_outer_loop(range(start, end), counts_steps=stops)
             steps_per_iteration = 1 if stops else self._count_epoch_batches()
             for model in self.state.models:
-                model.fit_to_run(max(end - start, 1) * steps_per_iteration)
+                model.fit_to_run(max(end - start, 1) * steps_per_iteration, lambda: self._done)
         loops = self.position.loops
         replay = self.checkpoints.random_replay
         loop = loops.next_loop
@@ -265,6 +269,8 @@ class ResumeManager:
         needs_mark = True
         has_inner_loop = False
         for index in loops.resumable_range(start, end):
+            if stops and loops.depth == 1:
+                self._done = index
             is_boundary = stops or not self.loaders or loops.last_epoch_was_idle
             # A restore here would let the code before the inner loop take effect twice.
             if is_boundary and not loops.resumes_in_inner_loop:
@@ -397,6 +403,8 @@ class ResumeManager:
             self._after_first_update()
         if loader is not None:
             self.position.note_batch_request(loader)
+            if self._counts_batches:
+                self._done = self.position.step
         begins_step = loader is None or self.position.next_batch_begins_step(loader)
         if begins_step:
             for tracked in self.loaders.values():

@@ -43,7 +43,6 @@ class AdamBookkeeping:
         self._flat = flat
         self._comm = comm
         self._snapshot: _Snapshot | None = None
-        self._dense_steps = 0
         self._lacks_tables = False
         """True from loading a checkpoint without the lookup tables until they are found."""
 
@@ -68,7 +67,6 @@ class AdamBookkeeping:
 
     def use_settings(self, config: TopkSettings) -> None:
         """Follow the settings that top-k has chosen, or that a checkpoint has brought."""
-        self._dense_steps = config.dense_steps or 0
         if self.rule:
             self.rule.density = config.density
             self.rule.has_low_rank_part = bool(config.low_rank)
@@ -94,6 +92,7 @@ class AdamBookkeeping:
         step: int,
         read_sum: Callable[[int], Tensor | SparseVector],
         densities: Mapping[int, float],
+        sparse_steps: int,
     ) -> None:
         """Update the rule from a step's sum; see `AdamRule.record_sum`. Collective.
 
@@ -106,7 +105,6 @@ class AdamBookkeeping:
             rule.tables = rule.table_finder.find(self._comm, rule.tables)
             self._lacks_tables = False
         if densities:
-            sparse_steps = max(step - self._dense_steps, 0)
             rule.record_sum(read_sum, densities, sparse_steps, accumulates=self._accumulates(step))
 
     def discard_step(self) -> None:

@@ -191,7 +191,7 @@ class AdamRule:
         Args:
             read_sum: Returns a parameter's summed gradient as a vector, given its index.
             densities: The fraction that each node has sent of each parameter's bucket.
-            step: The number of earlier sparse exchanges, which bounds an element's wait.
+            step: The number of earlier sparse optimizer steps, which bounds an element's wait.
             accumulates: True if the optimizer's next step also gets the previous sum.
         """
         earlier = self._received if accumulates else {}

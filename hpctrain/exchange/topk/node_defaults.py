@@ -31,7 +31,7 @@ _USUAL_DENSE_STEPS = 30
 _WARMUPS_PER_START = 4 / 3
 """The start outlasts the learning rate's warm-up by a third, since its peak is most sensitive."""
 _MAX_DENSE_SHARE = 0.1
-_KEYS = ("density", "index", "values", "dense_steps", "low_rank")
+_KEYS = ("density", "index", "values", "dense_steps", "dense_share", "low_rank")
 _COUNTER_PREFIX = "chosen_"
 
 
@@ -88,7 +88,7 @@ class NodeDefaults:
         if config.takes_node_defaults and n_senders >= _MIN_SENDERS and not is_set_by_user:
             density = choose_density(n_senders, has_part=config.low_rank != 0)
             amounts = {"density": density, "dense_steps": self._dense_steps, "low_rank": _MAX_RANK}
-            self.chosen = amounts | _COMPACT_FORMATS
+            self.chosen = amounts | _COMPACT_FORMATS | {"dense_share": _MAX_DENSE_SHARE}
 
     def fit_to_run(self, total_steps: float, lr_warmup_steps: float = 0.0) -> None:
         """Fit the dense start to the run's length and warm-up, unless the run has begun."""
@@ -103,6 +103,8 @@ class NodeDefaults:
         if not (self.chosen and getattr(config, "takes_node_defaults", False)):
             return config
         unset = {k: v for k, v in self.chosen.items() if k not in config.model_fields_set}
+        if "dense_steps" not in unset:  # the user's own number holds in full
+            unset.pop("dense_share", None)
         return config.model_copy(update=unset)
 
     @property

@@ -54,7 +54,7 @@ class SparseOrDenseSelector:
         self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
-        self._is_quantized_step = False
+        self.is_in_start = False
         self.counts = TopkCountScheduler(shards, build_tuner)
         self._fallback: DenseAllreduceFallback | None = None
         """With kind = "auto", finds the buckets for which a dense all-reduce is faster."""
@@ -65,7 +65,7 @@ class SparseOrDenseSelector:
                 len(self._always_dense),
                 shards.senders.world_comm,
             )
-        self._warmup_steps = config.dense_steps or config.warmup_steps
+        self._warmup_steps = config.warmup_steps
         self._step = 0
         self._step_start = time.perf_counter()
 
@@ -87,15 +87,13 @@ class SparseOrDenseSelector:
         """Return how this step sums a bucket. Small parameters are never rounded."""
         if not self.is_dense[bucket]:
             return "sparse"
-        is_quantized = self._is_quantized_step and not self._always_dense[bucket]
-        return "quantized" if is_quantized else "dense"
+        is_quantized = self.is_in_start and self._shards.config.quantizes_dense_steps
+        return "quantized" if is_quantized and not self._always_dense[bucket] else "dense"
 
-    def choose_k_and_modes(self, step: int) -> None:
+    def choose_k_and_modes(self, step: int, *, is_in_start: bool) -> None:
         """Decide for each bucket whether this step uses top-k, and with which k. Local."""
         self._step = step
-        config = self._shards.config
-        is_in_start = step < (config.dense_steps or 0)
-        self._is_quantized_step = is_in_start and config.quantizes_dense_steps
+        self.is_in_start = is_in_start
         if is_in_start or self.counts.set_counts_for_step(step):
             self.is_dense = [True] * len(self._always_dense)
         elif self._fallback:
@@ -132,7 +130,8 @@ class SparseOrDenseSelector:
         now = time.perf_counter()
         step_s = now - self._step_start
         self.counts.adopt_proposed_counts(proposed_k, compute_s=step_s - exposed_s)
-        if self._fallback and self._step >= self._warmup_steps:  # time only the final density
+        has_final_density = self._step >= self._warmup_steps and not self.is_in_start
+        if self._fallback and has_final_density:
             bucket_s = [exchange_s.get(bucket, 0.0) for bucket in range(len(apply_s))]
             self._fallback.record_step_times(step_s, bucket_s, apply_s)
         self._step_start = now

@@ -60,6 +60,7 @@ from hpctrain.exchange.topk.node_sum import HorovodSum, NcclSum, NodeSum, Shared
 from hpctrain.exchange.topk.shard_state import pack_state, scale_state, unpack_state
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, ShardStep
 from hpctrain.exchange.topk.sparse_or_dense_choice import SparseOrDenseSelector, TunerFactory
+from hpctrain.exchange.topk.start_schedule import StartSchedule
 from hpctrain.exchange.topk.update_writer import CpuUpdateWriter, GpuUpdateWriter, UpdateWriter
 from hpctrain.exchange.topk.weight_shift import WeightShift
 from hpctrain.optimizer import AdamW
@@ -171,6 +172,8 @@ class TopkExchange(Exchange):
                 self._shift = WeightShift(flat, self._shards)
 
         self._step = 0
+        """The number of exchanges, of which a script's optimizer step may have several."""
+        self._start = StartSchedule()
         self._armed = False
         self._lr = math.nan
         self._clip_factor = 1.0
@@ -260,7 +263,7 @@ class TopkExchange(Exchange):
         self.adam_rule = self._adam.rule
         self._chosen = self._defaults.chosen
         """The choice that is in effect."""
-        config = self._defaults.apply_to(self._config)
+        self._chosen_config = config = self._defaults.apply_to(self._config)
         self._adam.use_settings(config)
         if self._shards.is_builtin:
             self._shards.use_settings(config, self._adam.weights)
@@ -287,6 +290,27 @@ class TopkExchange(Exchange):
         """The low-rank part, unless this step is dense."""
         return self._low_rank if self._bundles.has_factors else None
 
+    def note_progress(self, done: int, total: int) -> None:
+        share = self._chosen_config.dense_share
+        if share and self._steps_after_start() < 0:
+            steps = self._count_optimizer_steps() + (self._count_pending_passes() > 0)
+            self._start.note_progress(steps, done, allowance=round(share * total))
+
+    def _count_pending_passes(self) -> int:
+        """Return the exchanges that a script has made for its current optimizer step."""
+        return self._step - self._rollback[0] if self._rollback else 0
+
+    def _count_optimizer_steps(self) -> int:
+        """Return the optimizer steps before the current one, however a script accumulates."""
+        if self._start.extra_passes is None:
+            return self._step
+        return self._step - self._count_pending_passes() - self._start.extra_passes
+
+    def _steps_after_start(self) -> int:
+        """Return the optimizer steps since the dense start has ended; negative until then."""
+        length = self._start.end or self._chosen_config.dense_steps or 0
+        return self._count_optimizer_steps() - length
+
     def shift_parameters(self) -> None:
         if self._shift:
             self._shift.shift()
@@ -304,7 +328,7 @@ class TopkExchange(Exchange):
         self._lr = lr if self.gives == "update" else 1.0
         if self._chosen is not self._defaults.chosen:  # a script has revealed its length
             self._use_chosen_settings()
-        self._policy.choose_k_and_modes(self._step)
+        self._policy.choose_k_and_modes(self._step, is_in_start=self._steps_after_start() < 0)
         self._pipeline.sequential = self._policy.is_timing_buckets
         self._bundles.begin_step(
             self._policy.is_dense,
@@ -361,7 +385,8 @@ class TopkExchange(Exchange):
             apply_s = self._writer.write_step(buckets, self._step, self._lr, unused)
             if self.adam_rule:
                 densities = self._policy.densities(self._buckets) if self.selects else {}
-                self._adam.record_step(self._step, self.summed_gradient, densities)
+                sparse_steps = max(self._steps_after_start(), 0)
+                self._adam.record_step(self._step, self.summed_gradient, densities, sparse_steps)
             self._add_low_rank_parts()
             self._record_metrics(modes)
             self._policy.retune_k_and_modes(
@@ -419,12 +444,17 @@ class TopkExchange(Exchange):
             self.arm(self._lr)
 
     def drop_residual_snapshot(self) -> None:
+        if self._start.extra_passes is not None:
+            self._start.extra_passes += max(self._count_pending_passes() - 1, 0)
         self._rollback = None
         self._adam.drop_snapshot()
         if self._low_rank:
             self._low_rank.snapshot_F = None
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
+        # `attach` arms before it knows that the optimizer steps, which may end the dense start.
+        if self._armed and self._policy.is_in_start and self._steps_after_start() >= 0:
+            self.arm(self._lr)
 
     def metrics_to_log(self) -> dict[str, float]:
         return self._metrics
@@ -449,6 +479,7 @@ class TopkExchange(Exchange):
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
         adam = self._adam.state()
         counters |= adam.counters | self._defaults.counters | self._routing.counters
+        counters |= self._start.counters
         bases = self._low_rank.state() if self._low_rank else State()
         return State(pack_state(self._shards) | adam.tensors | bases.tensors, counters)
 
@@ -477,6 +508,7 @@ class TopkExchange(Exchange):
         self._routing.warn_if_regrouped(state)
         self.drop_residual_snapshot()
         self._step = int(state.counters["step"] or 0)
+        self._start = StartSchedule.from_counters(state.counters)
         unpack_state(self._shards, state, norm_tracked=_step_tracks_norm(self._step - 1))
         self._defaults.load_counters(state.counters)
         self._adam.keep_rule_of(state)

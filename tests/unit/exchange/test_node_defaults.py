@@ -75,6 +75,8 @@ def test_a_tuned_density_and_the_kind_auto_keep_the_earlier_defaults():
 )
 def test_the_new_keys_leave_the_others_to_be_chosen(keys):
     expected = {"density": 0.05, "dense_steps": 30, **COMPACT}
+    if "dense_steps" not in keys:
+        expected["dense_share"] = 0.1
     unset = {key: value for key, value in expected.items() if key not in keys}
     assert chosen_for(Topk(**keys).for_loop("")) == unset
 
