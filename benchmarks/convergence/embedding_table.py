@@ -3,7 +3,7 @@
     python -m benchmarks.convergence.embedding_table
 
 The target is a sum of the effects of four categories, whose frequencies follow Zipf's law. Each
-simulated node draws 32 samples in a step. Seed 1 chose the rule, and seeds 11 and 12 report it.
+simulated node draws 32 samples in a step. Seed 1 chose the rule, and seeds 11 to 13 report it.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ METHODS = {
     "dense": None,
     "topk": {},
     "one-percent": {"density": 0.01},  # the default of two nodes
+    "no-part": {"low_rank": 0},
     "plain": {"rule": "plain"},
 }
 STEPS = 200
@@ -73,7 +74,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--method", nargs="+", choices=METHODS, default=list(METHODS))
     parser.add_argument("--nodes", nargs="+", type=int, default=[4, 8, 16])
-    parser.add_argument("--seed", nargs="+", type=int, default=[11, 12])
+    parser.add_argument("--seed", nargs="+", type=int, default=[11, 12, 13])
     parser.add_argument(
         "--settings", type=json.loads, default={}, help="arguments of Topk, as JSON"
     )

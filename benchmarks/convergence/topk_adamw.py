@@ -5,7 +5,9 @@
     python -m benchmarks.convergence.topk_adamw table
 
 The nodes are simulated, have one rank each, and form groups with slice leaders. Every method has
-dense training's optimizer and learning rate. Seed 1 chose the defaults; 11 and 12 report them.
+dense training's optimizer and learning rate. Seed 1 chose the defaults; 11 to 13 report them. The
+low-rank part was not fitted on `cnn`, `word-gpt` and `four-methods`. That last task is
+configs/full.toml with AdamW, and always runs as 8 processes on 4 simulated nodes, with Horovod.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ from __future__ import annotations
 import argparse
 import os
 import re
+import subprocess
 import tempfile
 from collections import Counter
 from collections.abc import Sequence
@@ -27,6 +30,7 @@ from benchmarks import figures
 from benchmarks.convergence import many_replicas, minilm, whole_runs
 from benchmarks.convergence.whole_runs import ROOT, Result
 from benchmarks.faults.harness.results_file import markdown_table
+from benchmarks.speed.harness import train_command
 from hpctrain.config.loader import load_config
 
 if TYPE_CHECKING:
@@ -34,7 +38,7 @@ if TYPE_CHECKING:
 
 LOG = ROOT / "benchmarks/results/topk_adamw.jsonl"
 VOCABULARY = 3000
-REPORTED_SEEDS = (11, 12)
+REPORTED_SEEDS = (11, 12, 13)
 GPT_PARAMETERS = 104_832
 _SMALL_GPT = """
     model = {kind="gpt", n_layer=2, n_head=2, d_model=64}
@@ -80,6 +84,22 @@ TASKS = {
         batch.batch_global = 128
         train.epochs = 1
     """,
+    "cnn": """
+        data = {kind="idx", folder="mnist"}
+        model = {kind="cnn", channels=[16, 32], hidden=64}
+        optimizer.kind = "adamw"
+        lr = {base=0.002, schedule="cosine", warmup_samples=1920}
+        batch.batch_global = 64
+        train.samples = 19200
+    """,
+    "four-methods": """
+        data = {kind="idx", folder="fashion-mnist"}
+        model = {kind="cnn", channels=[16, 32], hidden=192}
+        optimizer = {kind="adamw", clip_norm=2.0}
+        lr = {kind="sqrt", base=0.002, reference_batch=128, schedule="cosine", warmup_epochs=0.2}
+        batch = {kind="diversity", batch_global=128, batch_max=2048, micro_batch=128}
+        train.epochs = 3
+    """,
     "minilm": """
         data = {kind="benchmarks.convergence.minilm:samples", args={file="FOLDER/windows.npy"}}
         model.kind = "benchmarks.convergence.minilm:Classifier"
@@ -96,6 +116,7 @@ METHODS = {
     "dense": [],
     "topk": _TOPK,
     "one-percent": [*_TOPK, "exchange.density=0.01"],  # the default of two nodes
+    "no-part": [*_TOPK, "exchange.low_rank=0"],
     "plain": [*_TOPK, "exchange.gives=gradient", "exchange.rule=plain"],
     "update": [*_TOPK, "exchange.gives=update"],
     "readme": [*_TOPK, "batch.kind=diversity", "batch.batch_max=2048"],
@@ -123,7 +144,13 @@ def train(task: str, method: str, nodes: int, seed: int, settings: Sequence[str]
         file = folder / "task.toml"
         file.write_text(TASKS[task].replace("FOLDER", name))
         keys = [*METHODS[method], *settings, *whole_runs.QUIET, f"seed={seed}"]
-        return whole_runs.train_to_end(load_config(file, keys), nodes)
+        if task != "four-methods":
+            return whole_runs.train_to_end(load_config(file, keys), nodes)
+        keys += ["exchange.dense_backend=horovod", f"topology.simulated_nodes={nodes}"]
+        command = train_command(file, folder / "run", keys)
+        launcher = [ROOT / "tools/launch", str(2 * nodes), "--"]
+        subprocess.run([*launcher, *command], check=True, stdout=subprocess.DEVNULL)
+        return whole_runs.read_run(folder / "run")
 
 
 def format_table() -> str:
@@ -193,6 +220,8 @@ def main() -> None:
     torch.set_flush_denormal(True)
     for task, method, seed in product(args.task, args.method, args.seed):
         nodes = 1 if method == "dense" else args.nodes
+        if task == "four-methods":  # the diversity policy's estimate depends on the ranks
+            nodes = whole_runs.NODES
         case = {"task": task, "method": method, "nodes": nodes, "seed": seed, "settings": args.set}
         whole_runs.store_result(LOG, case | train(**case))
 
