@@ -1,4 +1,4 @@
-"""The work of a top-k step on GPUs does not grow with the number of nodes."""
+"""The work of a top-k step on GPUs does not grow with the number of nodes, and it fits `plan`."""
 
 from dataclasses import replace
 
@@ -6,7 +6,11 @@ import pytest
 
 from benchmarks.gpu import topk_host_time
 from benchmarks.gpu.counts.job import Job
-from benchmarks.gpu.counts.topk import count_step
+from benchmarks.gpu.counts.topk import count_peaks, count_step
+from hpctrain.analysis.plan.forecast import forecast
+from hpctrain.analysis.plan.methods import METHODS
+from hpctrain.analysis.plan.network import Network, NetworkLink
+from hpctrain.analysis.plan.workload import Workload
 from hpctrain.compress.topk.sparse_codec import SparseMessageBuffer
 
 JOB = Job(layers=1, width=512, vocabulary=1024)
@@ -42,3 +46,42 @@ def test_the_timed_step_makes_as_many_calls_on_16_nodes_as_on_4(monkeypatch):
     monkeypatch.setattr(topk_host_time, "measure_overhead_per_call", lambda: 0.0)
     few, many = (topk_host_time.measure_step(nodes, None)[1] for nodes in (4, 16))
     assert few == many
+
+
+def test_the_dense_start_does_no_more_work_on_16_nodes_than_on_4():
+    few, many = (
+        count_step(replace(JOB, nodes=nodes), dense_steps=2, bucket_mib=ONE_BUCKET)[0]
+        for nodes in (4, 16)
+    )
+    assert many.operations.total() <= 1.1 * few.operations.total()
+
+
+GIGABIT = Network(NetworkLink(0.0, 1.25e8))
+WITHOUT_TABLE = Job(layers=2, width=256, vocabulary=64)
+QUARTER_TABLE = Job(layers=1, width=256, vocabulary=1024)
+HALF_TABLE = Job(layers=1, width=256, vocabulary=3072)
+
+
+@pytest.mark.parametrize(
+    ("model", "nodes", "gpus", "group_nodes"),
+    [
+        (WITHOUT_TABLE, 4, 1, 1),
+        (WITHOUT_TABLE, 16, 4, 4),
+        (HALF_TABLE, 16, 1, 4),
+        (HALF_TABLE, 4, 4, 1),
+        (QUARTER_TABLE, 4, 4, 3),  # the counted node is alone in its group, and leads all slices
+        (HALF_TABLE, 48, 8, 1),
+    ],
+    ids=["no table", "no table, leaders", "leaders", "four GPUs", "lone leader", "eight GPUs"],
+)
+def test_the_dense_start_fits_where_later_steps_do_and_plan_covers_both(
+    model, nodes, gpus, group_nodes
+):
+    job = replace(model, nodes=nodes, ranks_per_node=gpus)
+    start, later = count_peaks(job, group_nodes=group_nodes, bucket_mib=1.0)
+    assert start <= 1.05 * later
+
+    work = Workload(10**9, 0.5, 1000, ranks_per_node=gpus, has_gpus=True)
+    (topk,) = (method for method in METHODS if method.name == "topk")
+    planned = forecast(work, GIGABIT, topk, nodes, 0).extra_bytes / work.parameters
+    assert max(start, later) <= planned

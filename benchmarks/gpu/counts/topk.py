@@ -1,8 +1,9 @@
-"""The device operations, transfers and traffic of one top-k step under `track`."""
+"""The device operations, transfers, traffic and memory of one top-k step under `track`."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 from unittest.mock import patch
@@ -16,21 +17,34 @@ from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.topk import sparse_collective
+from hpctrain.exchange.senders import Senders
+from hpctrain.exchange.topk import sparse_collective, topk_exchange
+from hpctrain.exchange.topk.group_routing import GroupRouting
+from hpctrain.exchange.topk.node_defaults import NodeDefaults
+from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.optimizer.first_moment import FirstMoment
+from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 from hpctrain.transport.nccl_reducer import NcclReducer
 
+DISTILGPT2 = Job(layers=6, width=768)
+"""Its embedding table has almost half of the parameters, and is one bucket."""
 
-def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCounter, int]:
+
+def count_step(
+    job: Job, *, adam: bool = False, group_nodes: int = 1, **keys: Any
+) -> tuple[DeviceCounter, int]:
     """Return the counts of a step of `Topk(**keys)`, and the number of parameters.
 
     The copies from DDP's buckets and back are included, and with `adam` so is the rule for Adam.
+    The peak leaves out the optimizer's state. With `group_nodes` > 1, there are slice leaders.
     """
     config = Topk(gives="gradient", **keys)
     flat = job.build_model(config.comes_last)
     comm = job.build_communicator()
     comm.any_thread = False  # the counter sees only this thread
     gradients = {p: torch.empty_like(p).view(-1) for p in reversed(flat.parameters)}
+    by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}
+    moments = {i: FirstMoment(torch.empty_like(g), 0.9) for i, g in by_position.items()}
 
     def make_reducer(backend: str, wire: str, names: list[str]) -> NcclReducer:
         return NcclReducer(comm, names=names, device=flat.device)
@@ -38,10 +52,9 @@ def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCoun
     with (
         count_on_meta_gpu(comm) as counter,
         patch.object(sparse_collective, "seal_messages", _seal_empty_messages),
+        _in_groups_of(group_nodes),
     ):
         exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
-        by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}
-        moments = {i: FirstMoment(torch.empty_like(g), 0.9) for i, g in by_position.items()}
         exchange.enable_adam_rule(moments)
         for _ in range(2):  # the first step allocates
             counter.reset()
@@ -56,6 +69,41 @@ def count_step(job: Job, *, adam: bool = False, **keys: Any) -> tuple[DeviceCoun
                 with exchange.adam_rule.paying_overdue_momentum(moments, by_position):
                     pass  # the optimizer's step is not counted
     return counter, flat.n_params
+
+
+def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
+    """Return the peak bytes per parameter in the dense start and after it, with Adam's defaults."""
+    defaults = NodeDefaults()
+    defaults.choose(Topk(gives="gradient"), job.nodes)
+
+    def count_peak(dense_steps: int) -> float:
+        settings = {**(defaults.chosen or {}), **keys, "dense_steps": dense_steps}
+        counter, n_params = count_step(job, adam=True, **settings)
+        return counter.peak_bytes["device"] / n_params
+
+    return count_peak(dense_steps=2), count_peak(dense_steps=0)
+
+
+@contextmanager
+def _in_groups_of(group_nodes: int) -> Iterator[None]:
+    """Give the exchanges of a `with` block slice leaders, which one rank alone cannot plan."""
+
+    def plan_routes(config: Topk, context: ExchangeContext, senders: Senders) -> GroupRouting:
+        routing = GroupRouting(config, context, senders)
+        if group_nodes > 1:
+            group_of = [node // group_nodes for node in range(senders.count)]
+            n_groups = group_of[-1] + 1
+            gathers = config.choose_collective(n_groups) == "gather"
+            routes = HostRoutes(senders.phase_comms[0], group_of)
+            routing.leaders = SliceLeaders(n_groups, gathers, routes)
+        return routing
+
+    with (
+        patch.object(topk_exchange, "GroupRouting", plan_routes),
+        # A leader gets zeros in the place of the other nodes' messages.
+        patch.object(sparse_collective, "validate_messages", lambda *_: True),
+    ):
+        yield
 
 
 def _seal_empty_messages(messages_MB: np.ndarray, *header: Any) -> None:
@@ -74,3 +122,9 @@ def rows(job: Job) -> Iterator[tuple[str, str]]:
         traffic = counter.traffic_bytes / n_params
         yield f"{name}: device traffic per parameter", f"{traffic:.0f} bytes"
         yield f"{name}: bytes between a GPU and the host", f"{counter.transfer_bytes / 1e6:.0f} MB"
+    for model, sizes in (("", job), (" of distilgpt2's size", DISTILGPT2)):
+        for gpus in (1, job.ranks_per_node):
+            start, later = count_peaks(replace(sizes, ranks_per_node=gpus))
+            name = f"Top-k with Adam for a GPT{model}, with {gpus} GPU(s) per node"
+            yield f"{name}: peak per parameter in the dense start", f"{start:.1f} bytes"
+            yield f"{name}: peak per parameter in later steps", f"{later:.1f} bytes"

@@ -61,7 +61,7 @@ class Method:
     node_memory: float = 0.0
     """The memory needed beyond that of dense training. The ranks of a node divide it among them."""
     rank_memory: float = 0.0
-    """Each rank's further memory: the flat gradient of an exchange, beside the buckets of DDP."""
+    """Each rank's further memory, such as an exchange's flat gradient beside DDP's buckets."""
     uses_groups: bool = False
     """True if the method can sum inside groups of nodes first (multi-leader groups)."""
     max_nodes: Mapping[str, int] = field(default_factory=dict)
@@ -92,6 +92,7 @@ class Method:
             cpu_ns=self.cpu_ns + density * _ENTRY_CPU_NS,
             configured_cpu_ns=self.configured_cpu_ns + density * _ENTRY_CPU_NS,
             gpu_ns=self.gpu_ns + density * _ENTRY_GPU_NS,
+            rank_memory=self.rank_memory + 1.0,  # the low-rank part's mask of received elements
         )
 
     def for_sharded_model(self, nodes: int, ranks_per_node: int) -> Method:
@@ -170,9 +171,9 @@ METHODS = (
         cpu_ns=5.7,
         configured_cpu_ns=2.0,  # the sum stays sparse, and DDP makes no copy
         gpu_ns=0.15,
-        node_memory=16.0,
+        node_memory=14.0,  # two residuals, and 6 to select in a matrix of half the parameters
         group_memory=8.0,
-        rank_memory=4.0,
+        rank_memory=6.0,  # the flat gradient, and 2 for that matrix's squares in the rule for Adam
         uses_groups=True,
         # A GPT stayed close to the loss of dense training on 48 nodes, the most that were tried.
         max_nodes={"adamw": 48},

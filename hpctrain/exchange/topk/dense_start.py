@@ -3,9 +3,10 @@
 A shard's accumulator is cut into one slice for each of the M senders. The slices take the hops of
 the collective "owner", also through slice leaders, and are rounded again after each sum. Every
 rounding error stays in the accumulator of the rank that made it, and so becomes its residual. The
-format is that of `compress/int4/codec.py`.
+format is that of `compress/int4/codec.py`. On GPUs, each chunk is a message of that format.
 
-Shapes: M senders and slices, L slices that a rank sums, W elements of a slice, B bytes.
+Shapes: M senders and slices, L slices that a rank sums, G messages for each of them, W elements or
+C chunks of a slice, K elements of a chunk, B bytes.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import math
 from collections.abc import Generator, Sequence
 
 import numpy as np
+import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
@@ -28,9 +30,9 @@ from hpctrain.transport.bundled_transfers import BundlingCommunicator, RowHop, s
 from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
-_Messages = Generator[AsyncOpHandle, None, np.ndarray]
-_EXPONENT_MASK = 0x7F80
-"""The exponent bits of a bfloat16, which are all set in inf and NaN."""
+_CHUNK_BYTES = SCALE_BYTES + CODE_BYTES
+_BLOCKS_PER_MODEL = 64
+"""A GPU rounds one block at a time, since each element needs about 30 bytes of temporaries."""
 
 
 class DenseStart:
@@ -47,110 +49,106 @@ class DenseStart:
         self, senders: Senders, leaders: SliceLeaders | None, gradient_P: Tensor, kernel: Kernel
     ) -> None:
         self._n_slices = senders.count
-        self._summing_hops: list[tuple[RowHop, Sequence[int]]]
-        """Each hop whose messages are summed, with the slices that arrive at this rank."""
-        self._forwarding_hops: list[RowHop]
+        every = range(senders.count)
+        self._rounding_hops: list[tuple[Sequence[int], RowHop]]
+        """Each hop that takes new messages, after the slices that this rank rounds for it."""
+        self._forwarding_hops: list[RowHop] = []
         if leaders and leaders.routes:
             routes = leaders.routes
-            owned = routes.led[routes.owned_row]
-            self._summing_hops = [(routes.to_leaders, routes.led), (routes.to_owners, owned)]
-            self._forwarding_hops = [routes.from_owners, routes.to_members]
+            self._rounding_hops = [
+                (every, routes.to_leaders),
+                (routes.led, routes.to_owners),
+                (routes.led[routes.owned_row], routes.from_owners),
+            ]
+            self._forwarding_hops = [routes.to_members]
         else:
-            scatter, gather = senders.phase_comms[:2]
-            self._summing_hops = [(BundlingCommunicator(scatter).alltoall_hop, [scatter.rank])]
-            self._forwarding_hops = [BundlingCommunicator(gather).allgather_hop]
-        self._codec: Int4Codec | Int4DeviceCodec
-        if gradient_P.device.type != "cpu":
-            self._codec = Int4DeviceCodec(gradient_P.device)
+            scatter, gather = map(BundlingCommunicator, senders.phase_comms[:2])
+            owned = [senders.inter_comm.rank]
+            self._rounding_hops = [(every, scatter.alltoall_hop), (owned, gather.allgather_hop)]
+        self._coder: _HostCoder | _DeviceCoder
+        if gradient_P.device.type == "cpu":
+            self._coder = _HostCoder(kernel, len(gradient_P))
         else:
-            self._codec = Int4Codec() if kernel == "numpy" else make_int4_codec(len(gradient_P))
+            self._coder = _DeviceCoder(gradient_P, senders.count)
 
     def allreduce(self, acc_N: Tensor, sum_N: Tensor) -> Generator[AsyncOpHandle, None, bool]:
         """Sum `acc_N` over the senders into `sum_N`, as a task of `run_together`. Collective.
 
         `acc_N` is left with the rounding errors. The result is False if the sum has inf or NaN.
         """
-        width = CHUNK * math.ceil(len(acc_N) / (CHUNK * self._n_slices))
-        slices: _HostSlices | _DeviceSlices
-        if isinstance(self._codec, Int4Codec):
-            slices = _HostSlices(self._codec, acc_N, width)
-        else:
-            slices = _DeviceSlices(self._codec, acc_N, width, self._n_slices)
-        messages = yield from slices.encode(range(self._n_slices))
-        for hop, summed in self._summing_hops:
-            received = yield from send_rows(hop, messages)
-            slices.add(received, summed)
-            messages = yield from slices.encode(summed)
+        n_bytes = _CHUNK_BYTES * math.ceil(len(acc_N) / (CHUNK * self._n_slices))
+        received = np.empty((0, n_bytes), np.uint8)
+        for indices, hop in self._rounding_hops:
+            received_LGB = received.reshape(len(indices), len(received) // len(indices), n_bytes)
+            copy = AsyncHostCopy(self._coder.encode(acc_N, indices, received_LGB))
+            yield copy  # all buckets wait here at once, so none may hold a temporary on the GPU
+            received = yield from send_rows(hop, copy.wait_and_get_tensor().numpy())
         for hop in self._forwarding_hops:
-            messages = yield from send_rows(hop, messages)
-        return slices.finish(messages, sum_N)
+            received = yield from send_rows(hop, received)
+        return self._coder.decode(received, sum_N)
 
 
-class _HostSlices:
-    """The slices of an accumulator on a CPU, as views. The last ones may be short or empty."""
+class _HostCoder:
+    """Rounds the slices on a CPU, one at a time. The last ones may be short or empty."""
 
-    def __init__(self, codec: Int4Codec, acc_N: Tensor, width: int) -> None:
-        self._codec = codec
-        self._width = width
-        self._slices = acc_N.split(width)
+    def __init__(self, kernel: Kernel, n_params: int) -> None:
+        self._codec = Int4Codec() if kernel == "numpy" else make_int4_codec(n_params)
 
-    def encode(self, indices: Sequence[int]) -> _Messages:
-        """Return these slices as (L, B) messages, and leave their rounding errors in them."""
-        messages_LB = np.zeros((len(indices), self._codec.message_bytes(self._width)), np.uint8)
-        for index, message in zip(indices, messages_LB, strict=True):
-            if index < len(self._slices):
-                slice_W = self._slices[index]
-                self._codec.encode(slice_W, self._trim(message, slice_W))
-        yield from ()  # only a GPU has to wait here
-        return messages_LB
+    def encode(self, acc_N: Tensor, indices: Sequence[int], received_LGB: np.ndarray) -> Tensor:
+        """Add messages to these slices, and encode them as (L, B), leaving the errors in them."""
+        messages_LB = np.zeros((len(indices), received_LGB.shape[2]), np.uint8)
+        width = messages_LB.shape[1] // _CHUNK_BYTES * CHUNK
+        for index, summands_GB, message in zip(indices, received_LGB, messages_LB, strict=True):
+            slice_W = acc_N[index * width : (index + 1) * width]
+            n_bytes = self._codec.message_bytes(len(slice_W))
+            for summand in summands_GB:
+                self._codec.decode_and_add(summand[:n_bytes], slice_W)
+            self._codec.encode(slice_W, message[:n_bytes])
+        return torch.from_numpy(messages_LB)
 
-    def add(self, received: np.ndarray, indices: Sequence[int]) -> None:
-        """Add equally many consecutive messages to each of these slices."""
-        for index, messages in zip(indices, np.split(received, len(indices)), strict=True):
-            if index < len(self._slices):
-                slice_W = self._slices[index]
-                for message in messages:
-                    self._codec.decode_and_add(self._trim(message, slice_W), slice_W)
-
-    def finish(self, messages_MB: np.ndarray, sum_N: Tensor) -> bool:
+    def decode(self, messages_MB: np.ndarray, sum_N: Tensor) -> bool:
         """Decode all slices' sums, and return True if they are finite."""
-        for message, slice_W in zip(messages_MB, sum_N.split(self._width), strict=False):
-            self._codec.decode_and_add(self._trim(message, slice_W), slice_W, overwrite=True)
+        width = messages_MB.shape[1] // _CHUNK_BYTES * CHUNK
+        for message, slice_W in zip(messages_MB, sum_N.split(width), strict=False):
+            n_bytes = self._codec.message_bytes(len(slice_W))
+            self._codec.decode_and_add(message[:n_bytes], slice_W, overwrite=True)
         return bool(np.isfinite(sum_N.numpy()).all())
 
-    def _trim(self, message: np.ndarray, slice_W: Tensor) -> np.ndarray:
-        return message[: self._codec.message_bytes(len(slice_W))]
 
+class _DeviceCoder:
+    """Does the work of `_HostCoder` on a GPU, in blocks that have some chunks of every slice."""
 
-class _DeviceSlices:
-    """Does the work of `_HostSlices` on a GPU, for all slices at once, in a padded copy."""
+    def __init__(self, gradient_P: Tensor, n_slices: int) -> None:
+        self._codec = Int4DeviceCodec(gradient_P.device)
+        self._n_slices = n_slices
+        self._block_chunks = math.ceil(len(gradient_P) / (_BLOCKS_PER_MODEL * CHUNK))
 
-    def __init__(self, codec: Int4DeviceCodec, acc_N: Tensor, width: int, n_slices: int) -> None:
-        self._codec = codec
-        self._acc_N = acc_N
-        self._slices_MW = pad(acc_N, (0, n_slices * width - len(acc_N))).view(n_slices, width)
+    def encode(self, acc_N: Tensor, indices: Sequence[int], received_LGB: np.ndarray) -> Tensor:
+        rows_L = numpy_to_device(np.array(indices), acc_N.device)
+        received_LGCB = numpy_to_device(received_LGB, acc_N.device).unflatten(2, (-1, _CHUNK_BYTES))
+        n_rows, n_summands, n_chunks, _ = received_LGCB.shape
+        messages_LCB: Tensor = received_LGCB.new_empty(n_rows, n_chunks, _CHUNK_BYTES)
+        padded_N = pad(acc_N, (0, -len(acc_N) % (self._n_slices * CHUNK)))
+        slices_MCK = padded_N.view(self._n_slices, n_chunks, CHUNK)
+        step = math.ceil(self._block_chunks / self._n_slices)
+        for start in range(0, n_chunks, step):
+            chunks = slice(start, start + step)
+            block_LCK = slices_MCK[rows_L, chunks]
+            if n_summands:
+                summands = self._codec.dequantize(received_LGCB[:, :, chunks].flatten(0, 2))
+                block_LCK += summands.view(n_rows, n_summands, -1, CHUNK).sum(1)
+            encoded = self._codec.quantize(block_LCK.view(-1, CHUNK))
+            messages_LCB[:, chunks] = encoded.view(n_rows, -1, _CHUNK_BYTES)
+            slices_MCK[rows_L, chunks] = block_LCK
+        acc_N.copy_(padded_N[: len(acc_N)])
+        return messages_LCB.flatten(1)
 
-    def encode(self, indices: Sequence[int]) -> _Messages:
-        rows_L = self._to_device(np.array(indices))
-        slices_LW = self._slices_MW[rows_L]
-        copy = AsyncHostCopy(self._codec.quantize(slices_LW))
-        self._slices_MW[rows_L] = slices_LW
-        del slices_LW  # the other buckets in flight need the memory
-        yield copy
-        return copy.wait_and_get_tensor().numpy()
-
-    def add(self, received: np.ndarray, indices: Sequence[int]) -> None:
-        summands = self._codec.dequantize(self._to_device(received))
-        sums_LW = summands.view(len(indices), -1, summands.shape[1]).sum(1)
-        self._slices_MW.index_add_(0, self._to_device(np.array(indices)), sums_LW)
-
-    def finish(self, messages_MB: np.ndarray, sum_N: Tensor) -> bool:
-        self._acc_N.copy_(self._slices_MW.view(-1)[: len(sum_N)])
-        self._codec.decode(self._to_device(messages_MB), sum_N)
+    def decode(self, messages_MB: np.ndarray, sum_N: Tensor) -> bool:
+        chunks_CB = messages_MB.reshape(-1, _CHUNK_BYTES)
+        for start in range(0, len(chunks_CB), self._block_chunks):
+            stop = start + self._block_chunks
+            block_CB = numpy_to_device(chunks_CB[start:stop], sum_N.device)
+            self._codec.decode(block_CB, sum_N[start * CHUNK : stop * CHUNK])
         # Any inf or NaN shows in its chunk's scale, which the host can read without waiting.
-        n_chunks = messages_MB.shape[1] // (SCALE_BYTES + CODE_BYTES)
-        scales = messages_MB[:, : SCALE_BYTES * n_chunks].view(np.uint16)
-        return bool((scales & _EXPONENT_MASK != _EXPONENT_MASK).all())
-
-    def _to_device(self, values: np.ndarray) -> Tensor:
-        return numpy_to_device(values, self._acc_N.device)
+        scales_C = torch.from_numpy(chunks_CB.view(np.int16)[:, 0]).view(torch.bfloat16)
+        return bool(scales_C.isfinite().all())

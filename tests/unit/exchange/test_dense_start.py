@@ -22,9 +22,12 @@ from contract.topk import TINY
 from hpctrain.builders.exchange import build_exchange
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
+from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
+from hpctrain.exchange.topk.dense_start import DenseStart
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
+from hpctrain.transport.bundled_transfers import run_together
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
@@ -225,6 +228,25 @@ def test_numba_numpy_and_the_gpu_give_the_same_results(keys, node_of, groups, mo
         with_nccl(monkeypatch)
         found = run("cuda", "auto")
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("length", [0, 1, 769, 5000])
+def test_a_gpu_rounds_a_shard_of_any_length_in_blocks_as_a_cpu_does(length, monkeypatch):
+    """The model is so large that a block has two of the longest slice's seven chunks."""
+
+    def program(comm, device):
+        senders = Senders(comm, by_node=False)
+        start = DenseStart(senders, None, torch.zeros(90_000).to(device), "numpy")
+        acc_N = torch.randn(length, generator=torch.Generator().manual_seed(comm.rank)).to(device)
+        sum_N = torch.full_like(acc_N, torch.nan)
+        for handle in run_together([start.allreduce(acc_N, sum_N)], tag=0):
+            handle.wait()
+        return sum_N.cpu(), acc_N.cpu()
+
+    expected = on_nodes([0, 1, 2], program, "cpu")
+    with one_gpu(monkeypatch):
+        found = on_nodes([0, 1, 2], program, "cuda")
+    torch.testing.assert_close(found, expected)
 
 
 def test_values_are_relative_to_the_weights_of_the_selection():
