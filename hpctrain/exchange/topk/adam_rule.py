@@ -110,7 +110,7 @@ class AdamRule:
         n_factors = 0
         for position in positions:
             region = flat.slices[position]
-            height, width = as_matrix_shape(flat.shapes[position])
+            height, width = as_matrix_shape(flat, position)
             rows = slice(n_factors, n_factors + height)
             columns = slice(rows.stop, rows.stop + width)
             self._matrices[position] = _Matrix(height, width, rows, columns)
@@ -313,12 +313,13 @@ class AdamRule:
         return tensor.movedim(1, -1) if is_channels_last else tensor
 
 
-def as_matrix_shape(shape: torch.Size) -> tuple[int, int]:
+def as_matrix_shape(flat: FlatModel, position: int) -> tuple[int, int]:
     """Return the rows and columns of a parameter that is viewed in the order of its memory."""
     # Leading dimensions of size 1, as in a position embedding, are skipped: with a single row, a
     # column would be a single element.
-    height = next((size for size in shape if size > 1), 1)
-    return height, shape.numel() // height
+    height = next((size for size in flat.shapes[position] if size > 1), 1)
+    region = flat.slices[position]  # a complex element has two entries
+    return height, (region.stop - region.start) // height
 
 
 def _mark_nonzeros(vectors: Sequence[Tensor | SparseVector | None]) -> Tensor:

@@ -58,7 +58,6 @@ class LowRankPart:
     Attributes:
         powers_F: The running means that determine the bases, and the only state. Each step makes a
             new tensor, so a rollback needs only the old one.
-        snapshot_F: The running means to which a rollback returns, if there is one to come.
     """
 
     def __init__(
@@ -68,7 +67,6 @@ class LowRankPart:
         device: torch.device,
         kernel: ChosenKernel,
     ) -> None:
-        self.snapshot_F: Tensor | None = None
         self._kernel = kernel
         self._groups: dict[tuple[int, int], _MatrixGroup] = {}
         self.places: dict[int, tuple[_MatrixGroup, int]] = {}
@@ -88,13 +86,9 @@ class LowRankPart:
         for group, (left_KVR, right_KVC) in self._split(powers_F).items():
             group.set_bases(left_KVR, right_KVC)
 
-    def committed_powers(self) -> Tensor:
-        """Return the running means as a rollback would leave them."""
-        return self.powers_F if self.snapshot_F is None else self.snapshot_F
-
     def state(self) -> State:
         """Return the part's entry of a checkpoint."""
-        return State({_STATE_KEY: Placed(self.committed_powers())})
+        return State({_STATE_KEY: Placed(self.powers_F)})
 
     def load_state(self, state: State) -> None:
         """Restore the bases. They begin anew if the matrices differ, as with other FSDP shards."""
@@ -118,8 +112,9 @@ class LowRankPart:
         torch.mm(q_VC, gradient_RC.T, out=a_VR)
         torch.mm(p_VR, gradient_RC, out=b_VC)
         c_VV = torch.mm(p_VR, a_VR.T, out=a_VR.new_empty(group.rank, group.rank))
-        b_VC.addmm_(c_VV, q_VC, alpha=-1)
-        negated_JC = right_JC * -group.is_fitted_K11[index]
+        is_fitted = group.is_fitted_K11[index]
+        b_VC.addmm_(c_VV * is_fitted, q_VC, alpha=-1)
+        negated_JC = right_JC * -is_fitted
         FactoredMatrix(left_JR, negated_JC, self._kernel).add_to(gradient_N, rest_N)
         if scale != 1.0:
             a_VR.mul_(scale)
@@ -191,7 +186,8 @@ class _MatrixGroup:
         left_KJR: A above P.
         right_KJC: Q above B. A matrix's part is the product of the two.
         is_fitted_K11: 0 until a matrix has had a gradient, and then 1. Until then, its bases are
-            random, and its part is dropped: it would move a lookup table's unused rows.
+            random. Its part, and the term Q Cᵀ of B, are then dropped: they would move a lookup
+            table's unused rows or columns.
     """
 
     def __init__(self, rank: int, shape: tuple[int, int], device: torch.device) -> None:
@@ -227,7 +223,7 @@ class _MatrixGroup:
         a_KVR, b_KVC = a_KVR / largest, b_KVC / largest
         squares_KV = _sum(a_KVR * a_KVR, 2) + _sum(b_KVC * b_KVC, 2)
         c_KVV = _sum(self.left_KJR[:, self.rank :, None] * a_KVR[:, None], 3)
-        full_b_KVC = b_KVC + _multiply(c_KVV, self.right_KJC[:, : self.rank])
+        full_b_KVC = b_KVC + _multiply(c_KVV * self.is_fitted_K11, self.right_KJC[:, : self.rank])
         c_KVV *= _RATE / _sum(squares_KV, 1).view(-1, 1, 1)
         moved_KVR = left_KVR * (1 - _RATE) + _multiply(c_KVV, a_KVR)
         moved_KVC = right_KVC * (1 - _RATE) + _multiply(c_KVV.mT, full_b_KVC)

@@ -75,6 +75,8 @@ _NORM_EVERY_STEPS = 10
 """Interval in steps between two residual norms in metrics.jsonl."""
 _XI_NOT_MEASURED = (0.0, 0.0)
 """Stands in for the squared numerator and denominator of xi (`convergence_monitor.py`)."""
+_Snapshot = tuple[int, Mapping[str, Counter], State]
+"""What a rollback restores: the step number, the bucket policy's counters, and the bases."""
 
 
 class TopkExchange(Exchange):
@@ -180,8 +182,7 @@ class TopkExchange(Exchange):
         self._exposed_s = 0.0
         """Seconds of this step's communication that the backward pass did not hide."""
         self._metrics: dict[str, float] = {}
-        self._rollback: tuple[int, Mapping[str, Counter]] | None = None
-        """The step number and the bucket policy's counters that `roll_back_residual` restores."""
+        self._rollback: _Snapshot | None = None
         self._use_chosen_settings()
 
     def _make_node_sum(self, context: ExchangeContext) -> NodeSum:
@@ -278,7 +279,7 @@ class TopkExchange(Exchange):
         if not self._shards.is_builtin:
             raise ConfigError("your own sparse collective cannot carry factors; drop low_rank")
         shapes = {
-            position: as_matrix_shape(shape)
+            position: as_matrix_shape(self._flat, position)
             for position, shape in enumerate(self._flat.shapes)
             if shape.numel() and not config.comes_last(shape)
         }
@@ -387,7 +388,6 @@ class TopkExchange(Exchange):
                 densities = self._policy.densities(self._buckets) if self.selects else {}
                 sparse_steps = max(self._steps_after_start(), 0)
                 self._adam.record_step(self._step, self.summed_gradient, densities, sparse_steps)
-            self._add_low_rank_parts()
             self._record_metrics(modes)
             self._policy.retune_k_and_modes(
                 proposed_k=self._stats.proposed_k,
@@ -400,6 +400,8 @@ class TopkExchange(Exchange):
         if self._policy.sums_use_gradient_memory or self._gpu_sums:
             # Another rank may still be reading results from memory that the next step overwrites.
             self._shards.memory.fence()
+        if keep:  # only after the fence, for the same reason
+            self._add_low_rank_parts()
         self._borrowed.clear()
         self._defaults.has_begun = True
         self._step += 1
@@ -422,23 +424,25 @@ class TopkExchange(Exchange):
         The snapshot covers the residuals, the step number and the tuned k, and copies no vector.
         """
         if self._rollback is None:
-            self._rollback = self._step, self._policy.k_and_modes_for_checkpoint()
+            self._rollback = self._make_snapshot()
             self._adam.take_snapshot(self._step)
-            if self._low_rank:
-                self._low_rank.snapshot_F = self._low_rank.powers_F
             for part in self._shards.iter_objects_with_residual():
                 part.take_residual_snapshot()
+
+    def _make_snapshot(self) -> _Snapshot:
+        bases = self._low_rank.state() if self._low_rank else State()
+        return self._step, self._policy.k_and_modes_for_checkpoint(), bases
 
     def roll_back_residual(self) -> None:
         if self._rollback is None:
             return
-        self._step, counters = self._rollback
+        self._step, counters, bases = self._rollback
         self._policy.counts.restore_tuned_counts(counters)  # the measured times are kept
         for part in self._shards.iter_objects_with_residual():
             part.roll_back_residual()
         self._adam.roll_back()
         if self._low_rank:
-            self._low_rank.set_powers(self._low_rank.committed_powers())
+            self._low_rank.load_state(bases)
         self.drop_residual_snapshot()
         if self._armed:  # choose k again for the restored step number
             self.arm(self._lr)
@@ -448,8 +452,6 @@ class TopkExchange(Exchange):
             self._start.extra_passes += max(self._count_pending_passes() - 1, 0)
         self._rollback = None
         self._adam.drop_snapshot()
-        if self._low_rank:
-            self._low_rank.snapshot_F = None
         for part in self._shards.iter_objects_with_residual():
             part.drop_residual_snapshot()
         # `attach` arms before it knows that the optimizer steps, which may end the dense start.
@@ -475,12 +477,11 @@ class TopkExchange(Exchange):
 
         If there is a rollback snapshot, they are returned as a rollback would leave them.
         """
-        step, tuning = self._rollback or (self._step, self._policy.k_and_modes_for_checkpoint())
+        step, tuning, bases = self._rollback or self._make_snapshot()
         counters: dict[str, Counter] = {**tuning, "step": step, **self._fingerprint}
         adam = self._adam.state()
         counters |= adam.counters | self._defaults.counters | self._routing.counters
         counters |= self._start.counters
-        bases = self._low_rank.state() if self._low_rank else State()
         return State(pack_state(self._shards) | adam.tensors | bases.tensors, counters)
 
     def load_state(self, state: State) -> None:
