@@ -356,8 +356,8 @@ class TopkSettings(Scoped):
 
     density: float = Field(default=0.01, gt=0.0, le=1.0)
     """Fraction of each bucket's elements that each node sends per step. If it is not set, kind =
-    "topk" with Adam or AdamW on more than two nodes chooses 1 % for each node, up to 5 %, and also
-    chooses `dense_steps`, `index` and `values`.
+    "topk" with Adam or AdamW on more than two nodes chooses between 2 % and 5 %, and also chooses
+    `dense_steps`, `low_rank`, `index` and `values`.
     """
     dense_steps: int | None = Field(default=None, ge=0)
     """Number of optimizer steps at the start that send all elements: in 4 bits with error feedback,
@@ -372,7 +372,8 @@ class TopkSettings(Scoped):
     low_rank: int | None = Field(default=None, ge=0)
     """The largest rank of the low-rank part: each matrix's leading directions, which every step
     sends beside top-k's elements. Small and narrow matrices get a lower rank. 0 turns the part off.
-    By default there is none, unless top-k chooses `density`. It needs gives = "gradient".
+    By default there is none, unless top-k chooses `density`; it then takes 8. The part needs gives
+    = "gradient".
     """
     warmup_steps: int = Field(default=0, ge=0)
     """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per

@@ -285,7 +285,7 @@ class TrainingContext:
 
     def _prepare_node_defaults(self, stored: dict[str, State] | None) -> NodeDefaults:
         """Return top-k's choice of a resumed run, or tell it the length of a new one."""
-        defaults = NodeDefaults()
+        defaults = NodeDefaults(shapes=self.flat.shapes)
         if stored is not None:
             defaults.load_counters(stored.get("exchange", State()).counters)
             return defaults

@@ -140,14 +140,16 @@ class LoopExchange:
         self._has_custom_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
-        whole_parameters = map(self._script_parameter, model.parameters())  # shards differ by rank
+        # The shards of a parameter differ by rank.
+        whole_parameters = list(map(self._script_parameter, model.parameters()))
         self._is_bfloat16_model = _is_mostly_bfloat16(whole_parameters)
         """Fixed when the run begins, so that the gradients are rounded alike in all its jobs."""
         self._pool = LazyCollectivesPool(comm)
         """The pool outlives a rebuilt exchange, so that NCCL connects only once."""
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
-        self._node_defaults = NodeDefaults()
+        trained_shapes = (p.shape for p in whole_parameters if p.requires_grad)
+        self._node_defaults = NodeDefaults(shapes=trained_shapes)
         self._read_progress: Callable[[], tuple[int, int]] | None = None
         self._prints_at_update = False
         """True until rank 0 has printed the settings that top-k has chosen. That waits for the

@@ -65,11 +65,11 @@ class AdamBookkeeping:
             self.rule = AdamRule(self._flat, compressed, config.density)
         return ""
 
-    def use_settings(self, config: TopkSettings) -> None:
+    def use_settings(self, config: TopkSettings, *, has_low_rank_part: bool) -> None:
         """Follow the settings that top-k has chosen, or that a checkpoint has brought."""
         if self.rule:
             self.rule.density = config.density
-            self.rule.has_low_rank_part = bool(config.low_rank)
+            self.rule.has_low_rank_part = has_low_rank_part
             self.rule.is_portable = config.values == "log4" and self._flat.device.type == "cpu"
 
     def weights(self, shard: ShardLayout) -> SelectionWeights | None:
@@ -78,7 +78,9 @@ class AdamBookkeeping:
 
     def residual_decay(self, step: int) -> float:
         """Return the factor on the residuals: once per optimizer step, not per accumulated pass."""
-        return RESIDUAL_DECAY if self.rule and not self._accumulates(step) else 1.0
+        if self.rule is None or self.rule.has_low_rank_part or self._accumulates(step):
+            return 1.0
+        return RESIDUAL_DECAY
 
     def observe_gradients(
         self, step: int, positions: Sequence[int], borrowed: Mapping[int, Tensor]

@@ -9,7 +9,8 @@ This rule is hpctrain's own. With s the summed sparse gradient that all nodes re
 2. An element that stayed in the residual is a sum of old gradients, of which momentum would
    already have applied a share q (`_overdue_shares`). To catch up, q s is added to Adam's first
    moment for one step.
-3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step.
+3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step, unless the run has a low-rank
+   part (`low_rank.py`). It then trains better without the decay.
 
 Shapes: R rows and C columns of a matrix, F rows and columns of all matrices, K received elements.
 """

@@ -3,7 +3,8 @@
 With a fixed global batch, a node's gradient becomes mostly noise as nodes are added. Its largest
 elements then say little about the sum, and the signal waits in two or three residuals in a row. The
 first steps suffer most from that delay. So a run on more than two nodes sends more elements, in
-cheaper formats, and begins with dense steps (`dense_start.py`).
+cheaper formats, and begins with dense steps (`dense_start.py`). After them, it sends each matrix's
+leading directions at once (`low_rank.py`).
 
 docs/benchmarks/slow-networks.md has the measurements. This module does not import torch.
 """
@@ -11,7 +12,7 @@ docs/benchmarks/slow-networks.md has the measurements. This module does not impo
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
@@ -22,10 +23,14 @@ _Config = TypeVar("_Config", bound="ExchangeSettings")
 _MIN_SENDERS = 3
 _PERCENT_PER_SENDER = 1
 _MAX_PERCENT = 5
-_MAX_PERCENT_WITH_PART = 3
-_MAX_RANK = 4
+MAX_RANK = 8
+_PERCENT_SAVED_PER_RANK = 3 / MAX_RANK
+"""A model with wide matrices sends 2 % beside its factors, and no more bytes than 5 % alone."""
 _ELEMENTS_PER_FACTOR_ELEMENT = 24
 """The least ratio of a matrix's size to its factors', which so cost at most 2/3 bit per element."""
+_TABLE_ASPECT = 16
+_TABLE_RANK_DIVISOR = 4
+"""A matrix that is `_TABLE_ASPECT` times as long as wide has a long factor, and a lower rank."""
 _COMPACT_FORMATS = {"index": "elias_fano", "values": "log4"}
 _USUAL_DENSE_STEPS = 30
 _WARMUPS_PER_START = 4 / 3
@@ -35,15 +40,24 @@ _KEYS = ("density", "index", "values", "dense_steps", "dense_share", "low_rank")
 _COUNTER_PREFIX = "chosen_"
 
 
-def choose_density(n_senders: int, *, has_part: bool = True) -> float:
-    """Return the density for Adam on this many selecting nodes, if there are more than two."""
-    max_percent = _MAX_PERCENT_WITH_PART if has_part else _MAX_PERCENT
+def choose_density(n_senders: int, mean_rank: float = 0.0) -> float:
+    """Return the density for Adam on this many selecting nodes, if there are more than two.
+
+    `mean_rank` is the rank that the size of the model's matrices allows, on average.
+    """
+    max_percent = round(_MAX_PERCENT - _PERCENT_SAVED_PER_RANK * min(mean_rank, MAX_RANK))
     return min(_PERCENT_PER_SENDER * n_senders, max_percent) / 100
 
 
-def choose_rank(rows: int, columns: int, max_rank: int = _MAX_RANK) -> int:
+def choose_rank(rows: int, columns: int, max_rank: int) -> int:
     """Return the rank of a matrix's low-rank part, which is 0 for a very narrow matrix."""
-    return min(max_rank, rows * columns // (_ELEMENTS_PER_FACTOR_ELEMENT * (rows + columns)))
+    if max(rows, columns) >= _TABLE_ASPECT * min(rows, columns):
+        max_rank = math.ceil(max_rank / _TABLE_RANK_DIVISOR)
+    return min(max_rank, _affordable_rank(rows, columns))
+
+
+def _affordable_rank(rows: int, columns: int) -> int:
+    return rows * columns // (_ELEMENTS_PER_FACTOR_ELEMENT * (rows + columns))
 
 
 def choose_dense_steps(total_steps: float = math.inf, lr_warmup_steps: float = 0.0) -> int:
@@ -58,13 +72,20 @@ class NodeDefaults:
     A run chooses once, and a checkpoint stores the choice. All methods are local, and all ranks of
     the job must give them equal arguments.
 
+    Args:
+        chosen: The first value of that attribute.
+        shapes: The shapes of the trained parameters; of the whole ones, if the model is sharded.
+
     Attributes:
         chosen: The values by key; empty if the run keeps the keys' own defaults, and None before
             the choice. A change replaces the mapping.
         has_begun: True once the run has exchanged a gradient, which fixes the dense start.
     """
 
-    def __init__(self, chosen: Mapping[str, Any] | None = None) -> None:
+    def __init__(
+        self, chosen: Mapping[str, Any] | None = None, shapes: Iterable[Sequence[int]] = ()
+    ) -> None:
+        self._matrices = [(s[0], math.prod(s[1:])) for s in shapes if len(s) > 1 and all(s)]
         self.chosen = chosen
         self.has_begun = False
         self._dense_steps = choose_dense_steps()
@@ -86,9 +107,19 @@ class NodeDefaults:
         is_set_by_user = names_other_format or bool(named & {"density", "warmup_steps"})
         self.chosen = {}
         if config.takes_node_defaults and n_senders >= _MIN_SENDERS and not is_set_by_user:
-            density = choose_density(n_senders, has_part=config.low_rank != 0)
-            amounts = {"density": density, "dense_steps": self._dense_steps, "low_rank": _MAX_RANK}
-            self.chosen = amounts | _COMPACT_FORMATS | {"dense_share": _MAX_DENSE_SHARE}
+            mean_rank = self._mean_rank(MAX_RANK if config.low_rank is None else config.low_rank)
+            self.chosen = {
+                "density": choose_density(n_senders, mean_rank),
+                "dense_steps": self._dense_steps,
+                "dense_share": _MAX_DENSE_SHARE,
+                "low_rank": MAX_RANK if mean_rank else 0,
+                **_COMPACT_FORMATS,
+            }
+
+    def _mean_rank(self, max_rank: int) -> float:
+        """Return the matrices' affordable rank, averaged over their elements."""
+        total = sum(m * n * min(max_rank, _affordable_rank(m, n)) for m, n in self._matrices)
+        return total and total / sum(m * n for m, n in self._matrices)
 
     def fit_to_run(self, total_steps: float, lr_warmup_steps: float = 0.0) -> None:
         """Fit the dense start to the run's length and warm-up, unless the run has begun."""

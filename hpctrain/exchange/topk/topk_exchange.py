@@ -159,7 +159,7 @@ class TopkExchange(Exchange):
         }
         """Counters that identify the settings with which a checkpointed state was saved."""
         self._adam = AdamBookkeeping(flat, context.comm)
-        self._defaults = context.node_defaults or NodeDefaults()
+        self._defaults = context.node_defaults or NodeDefaults(shapes=flat.shapes)
         self._job_senders = self._senders.count_in_largest_replica(context.scopes, config.scope)
         self._dense_start: DenseStart | None = None
         self._low_rank: LowRankPart | None = None
@@ -265,11 +265,11 @@ class TopkExchange(Exchange):
         self._chosen = self._defaults.chosen
         """The choice that is in effect."""
         self._chosen_config = config = self._defaults.apply_to(self._config)
-        self._adam.use_settings(config)
+        self._low_rank = self._make_low_rank_part(config)
+        self._adam.use_settings(config, has_low_rank_part=self._low_rank is not None)
         if self._shards.is_builtin:
             self._shards.use_settings(config, self._adam.weights)
             self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
-        self._low_rank = self._make_low_rank_part(config)
         self.algorithm = self._describe_algorithm()
 
     def _make_low_rank_part(self, config: TopkSettings) -> LowRankPart | None:
