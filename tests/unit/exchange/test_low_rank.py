@@ -110,11 +110,21 @@ def test_the_rank_follows_the_shape_up_to_the_key():
 @pytest.mark.parametrize("low_rank", [None, 0, 1])
 def test_many_nodes_get_the_part_unless_the_key_turns_it_off(low_rank):
     config = Topk(**{} if low_rank is None else {"low_rank": low_rank}).for_loop("")
-    defaults = NodeDefaults()
+    defaults = NodeDefaults(shapes=SHAPES)
     defaults.choose(config, 12)
     chosen = defaults.apply_to(config)
     assert chosen.values == "log4"
     assert chosen.low_rank if low_rank is None else chosen.low_rank == low_rank
+
+
+def test_a_model_of_narrow_matrices_keeps_the_density_that_it_has_without_the_part():
+    def choose(shapes, **keys):
+        config, defaults = Topk(**keys).for_loop(""), NodeDefaults(shapes=shapes)
+        defaults.choose(config, 12)
+        chosen = defaults.apply_to(config)
+        return chosen.density, chosen.low_rank
+
+    assert choose([(4096, 8), (8, 4096)]) == choose([(4096, 4096)], low_rank=0)
 
 
 @pytest.mark.parametrize("kernel", ["numpy", "numba"])
