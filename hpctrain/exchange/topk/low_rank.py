@@ -31,7 +31,7 @@ from torch import Tensor
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.compress.topk.factored_matrix import FactoredMatrix
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk.node_defaults import choose_rank
+from hpctrain.exchange.topk.node_defaults import choose_ranks
 from hpctrain.state import Placed, State
 from hpctrain.transport.bundled_transfers import BundlingCommunicator, DenseRoute
 from hpctrain.transport.communicator import AsyncOpHandle
@@ -71,8 +71,9 @@ class LowRankPart:
         self._groups: dict[tuple[int, int], _MatrixGroup] = {}
         self.places: dict[int, tuple[_MatrixGroup, int]] = {}
         """The group of each parameter that has a part, and its index there."""
-        for position, shape in shapes.items():
-            if rank := choose_rank(*shape, max_rank):
+        ranks = choose_ranks(list(shapes.values()), max_rank)
+        for (position, shape), rank in zip(shapes.items(), ranks, strict=True):
+            if rank:
                 group = self._groups.get(shape) or _MatrixGroup(rank, shape, device)
                 self._groups[shape] = group
                 self.places[position] = group, group.count

@@ -30,7 +30,7 @@ _ELEMENTS_PER_FACTOR_ELEMENT = 24
 """The least ratio of a matrix's size to its factors', which so cost at most 2/3 bit per element."""
 _TABLE_ASPECT = 16
 _TABLE_RANK_DIVISOR = 4
-"""A matrix that is `_TABLE_ASPECT` times as long as wide has a long factor, and a lower rank."""
+"""A large matrix that is `_TABLE_ASPECT` times as long as wide has a costly factor."""
 _COMPACT_FORMATS = {"index": "elias_fano", "values": "log4"}
 _USUAL_DENSE_STEPS = 30
 _WARMUPS_PER_START = 4 / 3
@@ -49,15 +49,23 @@ def choose_density(n_senders: int, mean_rank: float = 0.0) -> float:
     return min(_PERCENT_PER_SENDER * n_senders, max_percent) / 100
 
 
-def choose_rank(rows: int, columns: int, max_rank: int) -> int:
-    """Return the rank of a matrix's low-rank part, which is 0 for a very narrow matrix."""
-    if max(rows, columns) >= _TABLE_ASPECT * min(rows, columns):
-        max_rank = math.ceil(max_rank / _TABLE_RANK_DIVISOR)
-    return min(max_rank, _affordable_rank(rows, columns))
+def choose_ranks(shapes: Sequence[tuple[int, int]], max_rank: int) -> list[int]:
+    """Return the rank of the low-rank part for each (rows, columns) of a model; 0 means none."""
+    mean_size = sum(rows * columns for rows, columns in shapes) // max(len(shapes), 1)
+    ranks = []
+    for rows, columns in shapes:
+        short, long = sorted((rows, columns))
+        limit = min(max_rank, short // 2)
+        if long >= _TABLE_ASPECT * short and rows * columns > mean_size:
+            limit = math.ceil(limit / _TABLE_RANK_DIVISOR)
+        # A small matrix, such as a new head, may hold back the whole model, and costs little.
+        size = max(rows * columns, mean_size // 4)
+        ranks.append(min(limit, _affordable_rank(size, rows + columns)))
+    return ranks
 
 
-def _affordable_rank(rows: int, columns: int) -> int:
-    return rows * columns // (_ELEMENTS_PER_FACTOR_ELEMENT * (rows + columns))
+def _affordable_rank(size: int, factor_length: int) -> int:
+    return size // (_ELEMENTS_PER_FACTOR_ELEMENT * factor_length)
 
 
 def choose_dense_steps(total_steps: float = math.inf, lr_warmup_steps: float = 0.0) -> int:
@@ -118,8 +126,9 @@ class NodeDefaults:
 
     def _mean_rank(self, max_rank: int) -> float:
         """Return the matrices' affordable rank, averaged over their elements."""
-        total = sum(m * n * min(max_rank, _affordable_rank(m, n)) for m, n in self._matrices)
-        return total and total / sum(m * n for m, n in self._matrices)
+        sizes = [m * n for m, n in self._matrices]
+        ranks = [min(max_rank, _affordable_rank(m * n, m + n)) for m, n in self._matrices]
+        return sum(size * rank for size, rank in zip(sizes, ranks, strict=True)) / (sum(sizes) or 1)
 
     def fit_to_run(self, total_steps: float, lr_warmup_steps: float = 0.0) -> None:
         """Fit the dense start to the run's length and warm-up, unless the run has begun."""
