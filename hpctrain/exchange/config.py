@@ -370,10 +370,10 @@ class TopkSettings(Scoped):
     script accumulates. It is 0.1 if top-k chooses `dense_steps`; otherwise there is no limit.
     """
     low_rank: int | None = Field(default=None, ge=0)
-    """The largest rank of the low-rank part: each matrix's leading directions, which every step
-    sends beside top-k's elements. Small and narrow matrices get a lower rank. 0 turns the part off.
-    By default there is none, unless top-k chooses `density`; it then takes 8. The part needs gives
-    = "gradient".
+    """Rank of the low-rank part: each matrix's leading directions, which every step sends beside
+    top-k's elements. Narrow matrices and tables get a lower rank, and a small head up to twice
+    this. 0 turns the part off. By default there is none, unless top-k chooses `density`; it then
+    takes 8. The part needs gives = "gradient".
     """
     warmup_steps: int = Field(default=0, ge=0)
     """Number of steps in which the density falls from 25 % to `density`, by a factor of 4 per

@@ -491,7 +491,7 @@ class GradientShards(ABC):
         text = f"{self.kind} of {config.density:.3g} of the elements per {sender}"
         text += f", {config.index} and {config.values}"
         if config.low_rank:
-            text += f", with a low-rank part up to rank {config.low_rank}"
+            text += f", with a low-rank part of rank {config.low_rank}"
         if config.dense_steps:
             precision = "4 bits" if config.quantizes_dense_steps else "float32"
             text += f", after {config.dense_steps} dense steps in {precision}"

@@ -29,8 +29,7 @@ _PERCENT_SAVED_PER_RANK = 3 / MAX_RANK
 _ELEMENTS_PER_FACTOR_ELEMENT = 24
 """The least ratio of a matrix's size to its factors', which so cost at most 2/3 bit per element."""
 _TABLE_ASPECT = 16
-_TABLE_RANK_DIVISOR = 4
-"""A large matrix that is `_TABLE_ASPECT` times as long as wide has a costly factor."""
+"""A large matrix that is this many times as long as wide has a costly factor, and gets rank 1."""
 _COMPACT_FORMATS = {"index": "elias_fano", "values": "log4"}
 _USUAL_DENSE_STEPS = 30
 _WARMUPS_PER_START = 4 / 3
@@ -50,15 +49,17 @@ def choose_density(n_senders: int, mean_rank: float = 0.0) -> float:
 
 
 def choose_ranks(shapes: Sequence[tuple[int, int]], max_rank: int) -> list[int]:
-    """Return the rank of the low-rank part for each (rows, columns) of a model; 0 means none."""
+    """Return the rank for each (rows, columns) of a model, given a positive `low_rank`."""
     mean_size = sum(rows * columns for rows, columns in shapes) // max(len(shapes), 1)
     ranks = []
     for rows, columns in shapes:
         short, long = sorted((rows, columns))
-        limit = min(max_rank, short // 2)
+        limit = max_rank
         if long >= _TABLE_ASPECT * short and rows * columns > mean_size:
-            limit = math.ceil(limit / _TABLE_RANK_DIVISOR)
-        # A small matrix, such as a new head, may hold back the whole model, and costs little.
+            limit = 1
+        elif short <= 2 * max_rank:  # such as a head with few classes, which then arrives whole
+            limit = short
+        # A small matrix may hold back the whole model, and costs little.
         size = max(rows * columns, mean_size // 4)
         ranks.append(min(limit, _affordable_rank(size, rows + columns)))
     return ranks
