@@ -30,7 +30,7 @@ from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, set_up_exchange, write_results
 from hpctrain.builders.sync import build_rule
 from hpctrain.config.loader import load_config
-from hpctrain.exchange.topk.node_defaults import choose_density
+from hpctrain.exchange.topk.node_defaults import MAX_RANK, choose_density
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.sync import Average, Qsparse, SlowMo
@@ -67,6 +67,8 @@ LABELS = {
     "4-bit SlowMo rounds": "4-bit SlowMo",
 }
 """The page's row label for each method's name in the results."""
+_LAYER, _WIDTH = 1 << 20, 1024
+"""A layer fills one default bucket of the dense exchange."""
 _SHIFT, _SPARE = 4099, 1 << 21
 """Each rank reads its random numbers from one pool, at offsets `_SHIFT` apart."""
 
@@ -96,8 +98,11 @@ def formula_bytes(method: str, nodes: int, n: int) -> float:
         k = DENSITY * part
         per_peer = sparse_message(part, k + 4 * math.sqrt(k)) + sparse_message(part, k)
     elif method == "top-k for Adam":
-        k = choose_density(nodes) * part
+        k = choose_density(nodes, MAX_RANK) * part
         per_peer = compact_message(part, k + 4 * math.sqrt(k)) + compact_message(part, k)
+        layer = min(n, _LAYER)
+        factors = n // layer * MAX_RANK * (layer // _WIDTH + _WIDTH)
+        per_peer += 2 * 2 * math.ceil(factors / nodes)
     elif method == "sparse rounds":
         per_peer = sparse_message(n, SPARSE.density * n)
     else:
@@ -128,8 +133,8 @@ def cheap_switches() -> Iterator[None]:
 
 def build_method(method: str, n: int, comm: Communicator) -> tuple[Tensor, Callable[[], None]]:
     """Return the method's input vector, and a function for one exchange or round. Collective."""
-    layer = min(n, 1 << 20)  # one default bucket of the dense exchange
-    module = nn.ParameterList(torch.zeros(layer // 1024, 1024) for _ in range(n // layer))
+    layer = min(n, _LAYER)
+    module = nn.ParameterList(torch.zeros(layer // _WIDTH, _WIDTH) for _ in range(n // layer))
     if method in EXCHANGES:
         flat, exchange, _ = set_up_exchange(EXCHANGES[method], module, comm, Sgd(momentum=0.9))
         if method == "top-k for Adam":

@@ -7,7 +7,7 @@ Each case names a model, a virtual cluster, and the ways to train that it compar
 
     plain       a plain PyTorch loop without communication
     full        `hpctrain train` with the methods of configs/full.toml, at a fixed batch size
-    many        the same with the density, formats and collective that AdamW gets on many nodes
+    many        the same with the density, rank, formats and collective that AdamW gets on many nodes
     int4        `hpctrain train` with 4-bit gradients
     dense       `hpctrain train` with the dense all-reduce through Horovod
     script      a DDP script with bucket views and `hpctrain.track(..., exchange=Topk())`
@@ -135,7 +135,7 @@ TRAINER_WAYS = {
     "full": ['exchange={kind="topk", dense_backend="horovod"}', *_GROUPS_AND_DIVERSITY],
     # Two nodes would not choose these settings. They have no dense start here.
     "many": [
-        'exchange={kind="topk", density=0.05, index="elias_fano", values="log4"}',
+        'exchange={kind="topk", density=0.02, low_rank=8, index="elias_fano", values="log4"}',
         "exchange.algorithm=owner",
         *_GROUPS_AND_DIVERSITY,
     ],

@@ -73,7 +73,7 @@ def count_step(
 
 def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
     """Return the peak bytes per parameter in the dense start and after it, with Adam's defaults."""
-    defaults = NodeDefaults()
+    defaults = NodeDefaults(shapes=[(job.width, job.width)])
     defaults.choose(Topk(gives="gradient"), job.nodes)
 
     def count_peak(dense_steps: int) -> float:

@@ -19,14 +19,18 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
-from hpctrain.exchange.topk.node_defaults import choose_dense_steps, choose_density
+from hpctrain.exchange.topk.node_defaults import MAX_RANK, choose_dense_steps, choose_density
 
 OPTIMIZERS = ("adamw", "sgd", "muon")
 _FLOAT32_BYTES = 4
 _SPARSE_ENTRY_BYTES = 4
 """The bytes of an entry that top-k sends. A method's `wire_bytes` are this times its density."""
-_COMPACT_ENTRY_BYTES = 1.3
+_COMPACT_ENTRY_BYTES = 1.5
 """The same in the formats that top-k chooses for Adam on many nodes."""
+_FACTOR_BYTES = 0.03
+_FACTOR_CPU_NS = 2.7
+_FACTOR_GPU_NS = 0.02
+"""What the low-rank part adds for each parameter, in matrices about a thousand elements wide."""
 _ENTRY_CPU_NS = 60.0
 _ENTRY_GPU_NS = 0.7
 """What such an entry adds to top-k's time. The GPU's figure is an estimate, for 1 kB of traffic."""
@@ -82,16 +86,17 @@ class Method:
         """Return the method with the costs of the settings that it chooses for a job."""
         if self.name != "topk" or optimizer != "adamw" or nodes <= 2:
             return self
-        density = choose_density(nodes)
+        density = choose_density(nodes, MAX_RANK)
         dense_share = choose_dense_steps(steps) / steps
-        sparse_bytes = (1 - dense_share) * density * _COMPACT_ENTRY_BYTES
+        sparse_bytes = (1 - dense_share) * (density * _COMPACT_ENTRY_BYTES + _FACTOR_BYTES)
+        added_cpu_ns = density * _ENTRY_CPU_NS + _FACTOR_CPU_NS
         assert self.configured_cpu_ns is not None
         return replace(
             self,
             wire_bytes=sparse_bytes + dense_share * _INT4_BYTES,
-            cpu_ns=self.cpu_ns + density * _ENTRY_CPU_NS,
-            configured_cpu_ns=self.configured_cpu_ns + density * _ENTRY_CPU_NS,
-            gpu_ns=self.gpu_ns + density * _ENTRY_GPU_NS,
+            cpu_ns=self.cpu_ns + added_cpu_ns,
+            configured_cpu_ns=self.configured_cpu_ns + added_cpu_ns,
+            gpu_ns=self.gpu_ns + density * _ENTRY_GPU_NS + _FACTOR_GPU_NS,
             rank_memory=self.rank_memory + 1.0,  # the low-rank part's mask of received elements
         )
 
