@@ -147,7 +147,7 @@ def test_a_compact_checkpoint_keeps_the_bases(tables, before, after, tmp_path, m
 
 def test_a_released_run_continues_without_the_part(tmp_path, monkeypatch):
     # The run's matrices are too small to get a part otherwise.
-    monkeypatch.setattr("hpctrain.exchange.topk.low_rank.choose_rank", lambda *_: 1)
+    monkeypatch.setattr("hpctrain.exchange.topk.low_rank.choose_ranks", lambda s, _: [1] * len(s))
     release = stored_path("0.11.0")
     folder = shutil.copytree(release / "topk-after-dense-start", tmp_path / "run")
     config = release / "inputs/topk-after-dense-start.toml"

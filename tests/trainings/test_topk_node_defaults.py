@@ -430,7 +430,8 @@ def test_ddp_ranks_with_different_vector_units_decode_identical_bits(run_ranks, 
     script.write_text(DDP_SCRIPT)
     ended = run_ranks(3, "-m", "hpctrain", "run", "--ddp", "--out", "run", script, tmp_path)
     assert ended.returncode == 0, ended.stderr
-    assert "0.03 of the elements per rank, elias_fano and log4, after 3 dense" in ended.stderr
+    said = "per rank, elias_fano and log4, with a low-rank part of rank 8, after 3 dense steps"
+    assert f"0.03 of the elements {said}" in ended.stderr
     results = [json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(3)]
     capabilities, digests = map(set, zip(*results, strict=True))
     assert (len(capabilities) > 1, len(digests)) == (True, 1)

@@ -22,7 +22,7 @@ from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.exchange.topk.low_rank import LowRankPart
-from hpctrain.exchange.topk.node_defaults import NodeDefaults, choose_rank
+from hpctrain.exchange.topk.node_defaults import NodeDefaults, choose_ranks
 from hpctrain.optimizer import AdamW
 from hpctrain.optimizer.sparse_adamw import _sum_added_squares
 from hpctrain.params.flat import FlatModel
@@ -102,9 +102,9 @@ def bases_of(rig):
 
 
 def test_the_rank_follows_the_shape_up_to_the_key():
-    assert choose_rank(*MATRIX, RANK) == choose_rank(150, 144, RANK) == RANK
-    assert [choose_rank(4096, 4096, limit) for limit in (0, 1, 4)] == [0, 1, 4]
-    assert choose_rank(3, 50, 4) == choose_rank(1, 10**6, 4) == 0
+    assert choose_ranks([MATRIX, (150, 144)], RANK) == [RANK, RANK]
+    assert [choose_ranks([(4096, 4096)], limit) for limit in (1, 4)] == [[1], [4]]
+    assert choose_ranks([(3, 50), (1, 10**6)], 4)[1] == choose_ranks([(3, 50)], 4)[0] == 0
 
 
 @pytest.mark.parametrize("low_rank", [None, 0, 1])

@@ -11,7 +11,12 @@ from pydantic import ValidationError
 from hpctrain.cli.print_config import config as print_config
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.topk.node_defaults import NodeDefaults, choose_dense_steps, choose_density
+from hpctrain.exchange.topk.node_defaults import (
+    NodeDefaults,
+    choose_dense_steps,
+    choose_density,
+    choose_ranks,
+)
 from hpctrain.launch.submit_api import _write_config_as_toml
 from hpctrain.transport.threads import run_threads
 from tests.support.golden_run import MLP
@@ -19,9 +24,9 @@ from tests.support.golden_run import MLP
 COMPACT = {"index": "elias_fano", "values": "log4"}
 
 
-def chosen_for(config, n_senders=8):
+def chosen_for(config, n_senders=8, shapes=((768, 768), (768,))):
     """Return the keys that the choice changes."""
-    defaults = NodeDefaults()
+    defaults = NodeDefaults(shapes=shapes)
     defaults.choose(config, n_senders)
     before = config.model_dump()
     return {key: value for key, value in defaults.apply_to(config) if value != before[key]}
@@ -31,6 +36,27 @@ def test_the_density_rises_with_the_nodes_to_five_percent():
     assert [choose_density(nodes) for nodes in (3, 4, 5, 256)] == [0.03, 0.04, 0.05, 0.05]
     assert Topk().density == 0.01
     assert chosen_for(Topk().for_loop(""), 2) == {}
+
+
+@pytest.mark.parametrize(
+    ("shapes", "keys", "density", "low_rank"),
+    [
+        ([(768, 768), (50257, 768)], {}, 0.02, 8),
+        ([(64, 64), (256, 64)], {}, 0.04, 8),
+        ([(16, 4096), (4096, 16)], {}, 0.05, 0),  # adapters are too narrow for a part
+        ([(768, 768)], {"low_rank": 0}, 0.05, 0),
+        ([(768, 768)], {"low_rank": 3}, 0.04, 3),
+    ],
+)
+def test_the_density_falls_only_as_far_as_the_part_makes_up_for(shapes, keys, density, low_rank):
+    chosen = keys | chosen_for(Topk(**keys).for_loop(""), shapes=shapes)
+    assert (chosen["density"], chosen["low_rank"]) == (density, low_rank)
+
+
+def test_a_table_gets_one_direction_and_a_small_head_nearly_all():
+    shapes = [(30522, 384), *[(384, 384), (1536, 384)] * 12, (16, 384)]
+    assert choose_ranks(shapes, 8) == [1, *[8] * 24, 16]
+    assert choose_ranks([(64, 64), (256, 64), (16, 384)], 8) == [1, 2, 0]
 
 
 @pytest.mark.parametrize(
@@ -74,7 +100,7 @@ def test_a_tuned_density_and_the_kind_auto_keep_the_earlier_defaults():
     "keys", [{}, {"algorithm": "owner"}, {"dense_steps": 0}, {"dense_steps": 99}, COMPACT], ids=str
 )
 def test_the_new_keys_leave_the_others_to_be_chosen(keys):
-    expected = {"density": 0.05, "dense_steps": 30, **COMPACT}
+    expected = {"density": 0.02, "dense_steps": 30, "low_rank": 8, **COMPACT}
     if "dense_steps" not in keys:
         expected["dense_share"] = 0.1
     unset = {key: value for key, value in expected.items() if key not in keys}
