@@ -166,12 +166,8 @@ class TopkExchange(Exchange):
         self.low_rank_parts: dict[int, FactoredMatrix] = {}
         """The last step's parts that the optimizer must add to a sparse `summed_gradient`."""
         self._shift: WeightShift | None = None
-        optimizer = context.optimiser
-        if self.gives == "update" and isinstance(optimizer, AdamW):
-            self._fingerprint["optimiser"] = optimizer.kind
-            self._writer.weight_decay = optimizer.weight_decay
-            if config.feedback and self._senders.count > 1:  # only then is there a residual
-                self._shift = WeightShift(flat, self._shards)
+        if self.gives == "update" and isinstance(context.optimiser, AdamW):
+            self._take_over_adamw(context.optimiser)
 
         self._step = 0
         """The number of exchanges, of which a script's optimizer step may have several."""
@@ -184,6 +180,13 @@ class TopkExchange(Exchange):
         self._metrics: dict[str, float] = {}
         self._rollback: _Snapshot | None = None
         self._use_chosen_settings()
+
+    def _take_over_adamw(self, optimizer: AdamW) -> None:
+        """Prepare to apply AdamW before the selection, for gives = "update". Local."""
+        self._fingerprint["optimiser"] = optimizer.kind
+        self._writer.weight_decay = optimizer.weight_decay
+        if self._config.feedback and self._senders.count > 1:  # only then is there a residual
+            self._shift = WeightShift(self._flat, self._shards)
 
     def _make_node_sum(self, context: ExchangeContext) -> NodeSum:
         """Connect the backend that sums inside a node. Collective."""

@@ -96,7 +96,7 @@ def follow_the_formulas(density, algorithm="gather", clip=1.0, passes=1):
             squares.lerp_(total.square(), 0.01)
             sums.append(total)
         others = (torch.stack(sums) != 0).sum(2, keepdim=True).amax(0) - 1
-        rate = (others / (SHAPE[1] - 1)).clamp(min=max(density, 1 / (passes * (step + 1))))
+        rate = (others / (SHAPE[1] - 1)).clamp(min=max(density, 1 / (step + 1)))
         weight.grad = clip * sum(sums)
         overdue = weight.grad * (1 - rate / (1 - (1 - rate) * 0.9))
         moment = adam.state[weight].get("exp_avg", torch.zeros(SHAPE))
