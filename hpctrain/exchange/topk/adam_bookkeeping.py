@@ -78,7 +78,7 @@ class AdamBookkeeping:
 
     def residual_decay(self, step: int) -> float:
         """Return the factor on the residuals: once per optimizer step, not per accumulated pass."""
-        if self.rule is None or self.rule.has_low_rank_part or self._accumulates(step):
+        if self.rule is None or not self.rule.needs_decay or self._accumulates(step):
             return 1.0
         return RESIDUAL_DECAY
 

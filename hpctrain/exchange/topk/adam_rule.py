@@ -9,8 +9,7 @@ This rule is hpctrain's own. With s the summed sparse gradient that all nodes re
 2. An element that stayed in the residual is a sum of old gradients, of which momentum would
    already have applied a share q (`_overdue_shares`). To catch up, q s is added to Adam's first
    moment for one step.
-3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step, unless the run has a low-rank
-   part (`low_rank.py`). It then trains better without the decay.
+3. Every residual decays by `RESIDUAL_DECAY` in each optimizer step, if `needs_decay`.
 
 Shapes: R rows and C columns of a matrix, F rows and columns of all matrices, K received elements.
 """
@@ -47,6 +46,8 @@ place of all other gradients. An output layer needs its rare rows, so it has no 
 _MIN_SENT_PER_ROW = 0.2
 """Elements per step. A running mean over 100 steps then rests on 20 from each node."""
 _MIN_STARVED_SHARE = 0.25
+_MIN_VOCABULARY_ASPECT = 5
+"""The rows per column from which a matrix may be an output layer. Hidden layers have up to 4."""
 _MAX_SQUARE = 1e30
 """Keeps the running means finite if the square of a finite gradient overflows."""
 
@@ -117,6 +118,9 @@ class AdamRule:
             self._matrices[position] = _Matrix(height, width, rows, columns)
             table.append((region.start, n_factors, height, width))
             n_factors = columns.stop
+        self._tall = {
+            i for i, m in self._matrices.items() if m.height >= _MIN_VOCABULARY_ASPECT * m.width
+        }
         self._matrices_4M = np.array(table, np.int64).T.copy()
         self._factors_F = flat.grads_P.new_empty(n_factors)
         self._row_factors = {i: self._factors_F[m.rows] for i, m in self._matrices.items()}
@@ -125,6 +129,14 @@ class AdamRule:
         self.table_finder = LookupTableFinder(flat, positions)
         self.loss_scale = 1.0
         self.set_squares(torch.zeros_like(self._factors_F))
+
+    @property
+    def needs_decay(self) -> bool:
+        """False if a low-rank part takes the place of the residual's decay.
+
+        A model with an output layer over a vocabulary trains clearly worse without the decay.
+        """
+        return not self.has_low_rank_part or not self._tall.issubset(self.tables)
 
     def weights(self, start: int, stop: int) -> SelectionWeights:
         """Return the selection's weights for the elements [start, stop) of the flat vector."""

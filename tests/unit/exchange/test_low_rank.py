@@ -21,6 +21,8 @@ from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
+from hpctrain.exchange.topk.adam_rule import AdamRule
+from hpctrain.exchange.topk.lookup_tables import ROWS
 from hpctrain.exchange.topk.low_rank import LowRankPart
 from hpctrain.exchange.topk.node_defaults import NodeDefaults, choose_ranks
 from hpctrain.optimizer import AdamW
@@ -454,3 +456,21 @@ def test_a_processor_without_vector_instructions_computes_the_same_bits():
     )
     printed = subprocess.check_output([sys.executable, "-c", program], env=os.environ | plain)
     assert printed.decode().split() == [digest_of_replicated_work("numpy")] * 2
+
+
+@pytest.mark.parametrize(
+    ("rows", "is_lookup", "has_part", "needs_decay"),
+    [
+        (64, False, False, True),
+        (64, False, True, False),
+        (999, False, True, True),
+        (999, True, True, False),
+    ],
+)
+def test_the_part_replaces_the_decay_except_for_a_vocabularys_output_layer(
+    rows, is_lookup, has_part, needs_decay
+):
+    rule = AdamRule(FlatModel(nn.Linear(32, rows, bias=False)), [0])
+    rule.has_low_rank_part = has_part
+    rule.tables = {0: ROWS} if is_lookup else {}
+    assert rule.needs_decay == needs_decay
