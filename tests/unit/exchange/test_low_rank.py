@@ -470,7 +470,7 @@ def test_a_processor_without_vector_instructions_computes_the_same_bits():
 def test_the_part_replaces_the_decay_except_for_a_vocabularys_output_layer(
     rows, is_lookup, has_part, needs_decay
 ):
-    rule = AdamRule(FlatModel(nn.Linear(32, rows, bias=False)), [0])
+    rule = AdamRule(FlatModel(torch.nn.Linear(32, rows, bias=False)), [0])
     rule.has_low_rank_part = has_part
     rule.tables = {0: ROWS} if is_lookup else {}
     assert rule.needs_decay == needs_decay
