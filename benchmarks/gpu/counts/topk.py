@@ -71,13 +71,18 @@ def count_step(
     return counter, flat.n_params
 
 
-def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
-    """Return the peak bytes per parameter in the dense start and after it, with Adam's defaults."""
+def _adams_defaults(job: Job) -> dict[str, Any]:
+    """Return the keys that top-k chooses for Adam, for a step after the dense start."""
     defaults = NodeDefaults(shapes=[(job.width, job.width)])
     defaults.choose(Topk(gives="gradient"), job.nodes)
+    return {**(defaults.chosen or {}), "dense_steps": 0}
+
+
+def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
+    """Return the peak bytes per parameter in the dense start and after it, with Adam's defaults."""
 
     def count_peak(dense_steps: int) -> float:
-        settings = {**(defaults.chosen or {}), **keys, "dense_steps": dense_steps}
+        settings = {**_adams_defaults(job), **keys, "dense_steps": dense_steps}
         counter, n_params = count_step(job, adam=True, **settings)
         return counter.peak_bytes["device"] / n_params
 
@@ -114,7 +119,8 @@ def _seal_empty_messages(messages_MB: np.ndarray, *header: Any) -> None:
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
     for nodes, adam in ((job.nodes, False), (4 * job.nodes, False), (job.nodes, True)):
-        counter, n_params = count_step(replace(job, nodes=nodes), adam=adam)
+        keys = _adams_defaults(job) if adam else {}
+        counter, n_params = count_step(replace(job, nodes=nodes), adam=adam, **keys)
         name = f"A top-k step on {nodes} nodes"
         if adam:
             name += " with the rule for Adam"

@@ -28,7 +28,7 @@ _SPARSE_ENTRY_BYTES = 4
 _COMPACT_ENTRY_BYTES = 1.5
 """The same in the formats that top-k chooses for Adam on many nodes."""
 _FACTOR_BYTES = 0.03
-_FACTOR_CPU_NS = 2.7
+_FACTOR_CPU_NS = 1.8
 _FACTOR_GPU_NS = 0.02
 """What the low-rank part adds for each parameter, in matrices about a thousand elements wide."""
 _ENTRY_CPU_NS = 60.0
