@@ -110,6 +110,7 @@ TASKS = {
         train.samples = 3600
     """,
     "gpt-dense": (ROOT / "configs/gpt-dense.toml").read_text(),
+    "distilgpt2": (ROOT / "configs/shakespeare-distilgpt2-topk.toml").read_text(),
 }
 # The default of `dense_below` would leave much of these small models uncompressed.
 _TOPK = ['exchange={kind="topk", dense_below=4096}', "topology.groups=auto"]
