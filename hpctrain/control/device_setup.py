@@ -117,8 +117,7 @@ def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) ->
     Raises:
         BackendError: On all ranks, if the models differ.
     """
-    name = torch.cuda.get_device_name(device) if device.type == "cuda" else ""
-    names = sorted(set(comm.allgather_json(name)))
+    names = gpu_assignment.gather_gpu_models(comm, device)
     if len(names) > 1:
         raise BackendError(
             f'[[regularizer]] kind = "{kind}" needs the same random numbers on all ranks, and '

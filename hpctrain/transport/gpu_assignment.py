@@ -203,3 +203,12 @@ def check_gpu_sharing(comm: Communicator, device: torch.device) -> None:
 
 def _split_env_var(variable: str) -> list[str]:
     return [text.strip() for text in os.environ.get(variable, "").split(",") if text.strip()]
+
+
+def gather_gpu_models(comm: Communicator, device: torch.device) -> list[str]:
+    """Return the sorted names of the ranks' GPU models; none on CPUs. Collective on GPUs."""
+    import torch
+
+    if device.type != "cuda":
+        return []
+    return sorted(set(comm.allgather_json(torch.cuda.get_device_name(device))))

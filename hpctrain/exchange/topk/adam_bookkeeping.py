@@ -10,11 +10,13 @@ from torch import Tensor
 
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.errors import BackendError
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.gpu_assignment import gather_gpu_models
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -32,7 +34,7 @@ class _Snapshot(NamedTuple):
 class AdamBookkeeping:
     """Keeps an exchange's rule for Adam up to date. Without a rule, its methods do nothing.
 
-    Only `record_step` is collective. Steps are counted in exchanges, from 0.
+    The constructor and `record_step` are collective. Steps are counted in exchanges, from 0.
 
     Attributes:
         rule: None until `enable` succeeds, and in a run that began without the rule.
@@ -42,6 +44,7 @@ class AdamBookkeeping:
         self.rule: AdamRule | None = None
         self._flat = flat
         self._comm = comm
+        self._gpu_models = gather_gpu_models(comm, flat.grads_P.device)
         self._snapshot: _Snapshot | None = None
         self._lacks_tables = False
         """True from loading a checkpoint without the lookup tables until they are found."""
@@ -66,7 +69,20 @@ class AdamBookkeeping:
         return ""
 
     def use_settings(self, config: TopkSettings, *, has_low_rank_part: bool) -> None:
-        """Follow the settings that top-k has chosen, or that a checkpoint has brought."""
+        """Follow the settings that top-k has chosen, or that a checkpoint has brought.
+
+        Raises:
+            BackendError: On all ranks, if their GPUs would compute different gradients.
+        """
+        # Each rank expands the factors and computes log4's weights itself. The bits of such
+        # products and sums depend on the GPU's model, so the replicas would drift apart.
+        decodes_with_weights = self.rule is not None and config.values == "log4"
+        if len(self._gpu_models) > 1 and (has_low_rank_part or decodes_with_weights):
+            raise BackendError(
+                'top-k\'s low-rank part and values = "log4" need GPUs of one model, but this job '
+                f"has {', '.join(self._gpu_models)}. Ask the scheduler for one model, or start a "
+                "new run with a density of your own, which turns these defaults off"
+            )
         if self.rule:
             self.rule.density = config.density
             self.rule.has_low_rank_part = has_low_rank_part

@@ -30,7 +30,7 @@ from hpctrain.optimizer.sparse_adamw import _sum_added_squares
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
-from hpctrain.transport.threads import ThreadCommunicator, run_threads
+from hpctrain.transport.threads import RankError, ThreadCommunicator, run_threads
 from tests.support.exchange_checkpoints import resume, save
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
@@ -422,6 +422,25 @@ def test_numba_numpy_and_a_gpu_agree_without_more_waits(node_of, groups, monkeyp
         found_P, waits = run("cuda", lambda: gpu.waits)
         assert 0 < waits <= run("cuda", lambda: gpu.waits, low_rank=0)[1]
     assert relative_error(found_P, expected_P) < ROUNDING
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_refused"),
+    [({}, True), (COMPACT | {"low_rank": 0}, True), ({"low_rank": 0}, False)],
+    ids=["part", "log4", "neither"],
+)
+def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refused, monkeypatch):
+    names = iter(["H200", "A100", "H200"])
+    arguments = run_on_device, "cuda", Topk(**KEYS | keys, algorithm="owner"), None, int
+    with one_gpu(monkeypatch):
+        with_nccl(monkeypatch)
+        monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: next(names))
+        if not is_refused:
+            assert on_nodes(THREE, *arguments)[0][0].any()
+            return
+        with pytest.raises(RankError) as refused:
+            on_nodes(THREE, *arguments)
+    assert "this job has A100, H200" in str(refused.value)
 
 
 def digest_of_replicated_work(kernel):
