@@ -20,15 +20,14 @@ from hpctrain.transport.probed_networks import (
 )
 
 
-def check_links(comm: Communicator, used: Sequence[str]) -> list[Finding]:
-    """Probe all networks from the first rank of each node, and return the findings. Collective.
+def probe_nodes(comm: Communicator) -> tuple[list[ProbedNode], list[int]]:
+    """Probe all networks from the first rank of each node. Collective.
 
-    Args:
-        comm: All ranks.
-        used: The names of the interfaces that MPI may use for TCP on rank 0's node.
+    Returns:
+        The result of each node, and the positions of the nodes with a useless name.
     """
     if comm.topology.n_nodes == 1:
-        return []
+        return [], []
     leaders = [ranks[0] for ranks in comm.topology.ranks_by_node]
 
     def gather(node: ProbedNode | None) -> list[ProbedNode]:
@@ -44,13 +43,24 @@ def check_links(comm: Communicator, used: Sequence[str]) -> list[Finding]:
         nodes = gather(own)
     is_misnamed = comm.allgather_json(bool(own) and has_useless_host_name())
     misnamed = [position for position, rank in enumerate(leaders) if is_misnamed[rank]]
-    return list(judge_links(nodes, used, misnamed))
+    return nodes, misnamed
 
 
 def judge_links(
-    nodes: Sequence[ProbedNode], used: Sequence[str], misnamed: Sequence[int]
+    nodes: Sequence[ProbedNode],
+    used: Sequence[str],
+    misnamed: Sequence[int],
+    *,
+    uses_rdma: bool = False,
 ) -> Iterator[Finding]:
-    """Yield the findings on the probe's results, and on the nodes with a useless name. Pure."""
+    """Yield the findings on the probe's results, and on the nodes with a useless name. Pure.
+
+    Args:
+        nodes: The results of the probe.
+        used: The names of the interfaces that MPI may use for TCP on rank 0's node.
+        misnamed: The positions of the nodes with a useless name.
+        uses_rdma: True if MPI's messages bypass TCP, so that its choice of interface costs nothing.
+    """
     if misnamed:
         text = f"the name of {format_hosts(nodes, misnamed)} leads to the loopback, or nowhere"
         fix = "torchrun fails there: use `hpctrain run --ddp`, or correct /etc/hosts"
@@ -65,7 +75,7 @@ def judge_links(
         yield from _judge_network(network, nodes, is_used=network.name in used)
     fastest = choose_networks(networks, set(range(len(nodes))))
     slower = [each.name for each in networks if each.name in used and each not in fastest]
-    if fastest and slower:
+    if fastest and slower and not uses_rdma:
         text = f"MPI over TCP may use {' and '.join(slower)}, but {fastest[0].name} is better"
         fix = f"submitted jobs choose it; with mpirun, set {NETWORK_ENV}={fastest[0].name}"
         yield Finding("network_choice", "warning", text, fix)

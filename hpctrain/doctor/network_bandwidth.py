@@ -26,6 +26,8 @@ _SLOW_LATENCY_S = 2e-3
 _TCP_MB_S = 1250.0  # 10 Gbit/s
 # A network interface counts as used only if it sent more than this share of an all-reduce's bytes.
 _MIN_SHARE = 0.05
+# Over TCP, the interfaces send all of an all-reduce's bytes. Less than this share is other traffic.
+_MIN_TCP_SHARE = 0.5
 _SENT_BYTES_COLUMN = 8  # in /proc/net/dev, after the interface's name
 _TITLES = {"node": "inside a node", "cross": "between nodes", "world": "over all nodes"}
 
@@ -135,6 +137,13 @@ def report_mpi_transport(
     yield Finding("transport", "ok", "; ".join(parts), values=values)
     if samples:
         yield Finding("algorithm", "ok", f"all-reduce: {' '.join(samples[0].algorithm.split())}")
+
+
+def has_used_rdma(samples: Sequence[AllreduceTiming], ranks: Sequence[Facts]) -> bool:
+    """Return True if there is a fabric, and the all-reduce between nodes bypassed the kernel."""
+    big = [each for each in samples if each.scope == "cross" and each.n_bytes == SIZES_BYTES[-1]]
+    has_bypassed = any(sum(each.interface_shares.values()) < _MIN_TCP_SHARE for each in big)
+    return has_bypassed and all(rank.fabric for rank in ranks)
 
 
 def _time_allreduces(scope: str, comm: Communicator) -> list[AllreduceTiming]:

@@ -120,7 +120,7 @@ def diagnose_all_ranks(
     on_stage("comparing clocks")
     offsets = clock_skew.measure_clock_offsets(comm)
     on_stage("testing the links between nodes")
-    links = link_checks.check_links(comm, mpi_info.get("interfaces", "").split(","))
+    nodes, misnamed = link_checks.probe_nodes(comm)
     on_stage("timing all-reduces")
     samples = network_bandwidth.measure_allreduce_bandwidth(comm)
     speeds = []
@@ -130,11 +130,13 @@ def diagnose_all_ranks(
     if storage is None:  # Only rank 0 has the storage results and builds the report.
         return None
     on_stage("the report")
+    tcp_interfaces = mpi_info.get("interfaces", "").split(",")
+    uses_rdma = network_bandwidth.has_used_rdma(samples, ranks)
     findings = [
         *run_system_info_checks(ranks, comm.topology),
         *clock_skew.check_clock_skew(offsets),
         *storage_checks.check_output_filesystem(storage),
-        *links,
+        *link_checks.judge_links(nodes, tcp_interfaces, misnamed, uses_rdma=uses_rdma),
         *network_bandwidth.check_allreduce_bandwidth(samples, ranks),
         *network_bandwidth.report_mpi_transport(samples, ranks),
         *gpu_speed.check_gpu_speed(speeds, ranks),

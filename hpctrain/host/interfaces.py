@@ -20,6 +20,10 @@ _IFF_RUNNING = 0x40
 _MAX_USB_MBIT_S = 10_000
 _VIRTUAL_PORTS = ("veth", "vnet", "tap", "virbr")
 """Name prefixes of the ports that containers and virtual machines have on their host's bridge."""
+_MADE_UP_MBIT_S = (10, 10_000)
+"""The fixed speeds of tun, tap and veth devices, whatever carries their packets."""
+_TUNNEL_TYPES = {"DEVTYPE=vxlan", "DEVTYPE=geneve"}
+"""Lines in the `uevent` file of the tunnels that Linux may list as stacked on an adapter."""
 
 
 @dataclass(frozen=True)
@@ -33,8 +37,11 @@ class Interface:
     has_link: bool = True
     """False if the interface is turned off, or has no carrier."""
     mbit_s: int = 0
-    """The speed that the driver reports, which may be wrong, or 0 if it reports none."""
+    """The speed that the driver reports, which may be wrong, or 0 if it is unknown."""
     mtu: int = 0
+    is_virtual: bool = False
+    """True for a tunnel or a container's link, but not for a bond, VLAN or bridge of adapters."""
+    is_bridge: bool = False
 
     def describe(self) -> str:
         """Return the name with the reported speed, such as "eth0 (10 Gbit/s)"."""
@@ -73,8 +80,10 @@ def list_interfaces() -> list[Interface]:
             str(address.ip),
             str(address.network),
             has_link=bool(flags & _IFF_RUNNING),
-            mbit_s=_read_number(name, "speed"),
+            mbit_s=_read_speed(name),
             mtu=_read_number(name, "mtu"),
+            is_virtual=_is_virtual(name),
+            is_bridge=(_DEVICES / name / "bridge").exists(),
         )
         interfaces.append(interface)
     return interfaces
@@ -151,6 +160,32 @@ def _read_ipv6_addresses(names: Sequence[str]) -> dict[str, str]:
 def _ask_kernel(request: int, name: str) -> bytes:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         return fcntl.ioctl(sock, request, struct.pack("256s", name.encode()))
+
+
+def _is_virtual(name: str) -> bool:
+    """Return True unless the interface is an adapter, or a bond, VLAN or bridge on top of one."""
+    if (_DEVICES / name / "device").exists():
+        return False
+    with suppress(OSError):  # a container may lack /sys
+        if _TUNNEL_TYPES.intersection((_DEVICES / name / "uevent").read_text().split()):
+            return True
+    return all(map(_is_virtual, _list_lower_devices(name)))
+
+
+def _read_speed(name: str) -> int:
+    """Return the interface's reported speed in Mbit/s, or 0 if that is missing or made up."""
+    reported = _read_number(name, "speed")
+    if reported not in _MADE_UP_MBIT_S or (_DEVICES / name / "device").exists():
+        return reported
+    # A bridge repeats the speed of its fastest port, which may be a container's. A bond adds them.
+    speeds = [_read_speed(lower) for lower in _list_lower_devices(name)]
+    return min(reported, sum(speeds))
+
+
+def _list_lower_devices(name: str) -> set[str]:
+    """Return a bridge's ports, a bond's members, or the parent of a VLAN or tunnel."""
+    ports = {port.name for port in (_DEVICES / name).glob("brif/*")}
+    return ports | {link.name.removeprefix("lower_") for link in (_DEVICES / name).glob("lower_*")}
 
 
 def _read_number(name: str, file: str) -> int:

@@ -27,14 +27,18 @@ HOST_ENV = "HPCTRAIN_HOST"
 """Environment variable that gives rank 0's address or interface; a site profile can set it."""
 _GLOO_ENV = "GLOO_SOCKET_IFNAME"
 _OPEN_MPI_ENV = "OMPI_MCA_btl_tcp_if_include"
-_MPICH_ENVS = (
-    "UCX_NET_DEVICES",
-    "FI_TCP_IFACE",
-    "FI_SOCKETS_IFACE",
-    "MPIR_CVAR_NEMESIS_TCP_NETWORK_IFACE",
-)
+_UCX_ENV = "UCX_NET_DEVICES"
+_TCP_ONLY_ENVS = ("FI_TCP_IFACE", "FI_SOCKETS_IFACE", "MPIR_CVAR_NEMESIS_TCP_NETWORK_IFACE")
+"""Variables that take one interface, and that have no effect on a fabric."""
+_MPICH_ENVS = (_UCX_ENV, *_TCP_ONLY_ENVS)
 """The variables of the transports that MPICH and Intel MPI may use for TCP."""
 _OTHER_MPICH_ENVS = ("I_MPI_HYDRA_IFACE", "HYDRA_IFACE", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME")
+_UCX_BRIDGE_ENV = "UCX_TCP_BRIDGE_ENABLE"
+_UCX_LOCAL_TRANSPORTS = frozenset(
+    {"self", "sm", "shm", "mm", "posix", "sysv", "cma", "knem", "xpmem"}
+    | {"cuda", "cuda_copy", "cuda_ipc", "gdr_copy", "rocm", "rocm_copy", "rocm_ipc"}
+)
+"""The values in UCX_TLS for transports within a node."""
 
 
 def select_interfaces(interfaces: Sequence[Interface]) -> list[Interface]:
@@ -67,15 +71,19 @@ def export_selected_network(conf_files: Sequence[Path]) -> None:
     Raises:
         UsageError: This node has no such network.
     """
-    names = [interface.name for interface in select_interfaces(list_interfaces())]
-    if not names:
+    selected = select_interfaces(list_interfaces())
+    if not selected:
         return
     if not any(_read_open_mpi_lists(conf_files)):
-        os.environ[_OPEN_MPI_ENV] = ",".join(names)
-    has_own_choice = any(name in os.environ for name in (*_MPICH_ENVS, *_OTHER_MPICH_ENVS))
-    if not has_own_choice and not has_fast_fabric(os.environ):
-        os.environ.update(dict.fromkeys(_MPICH_ENVS, names[0]))
-        os.environ["UCX_NET_DEVICES"] = ",".join(names)  # only this one takes a list
+        os.environ[_OPEN_MPI_ENV] = ",".join(interface.name for interface in selected)
+    ucx_devices = os.environ.get(_UCX_ENV)
+    # An RDMA port, such as mlx5_0:1, is no choice of an interface for TCP.
+    names_interface = ucx_devices and not all(":" in each for each in ucx_devices.split(","))
+    if names_interface or any(name in os.environ for name in (*_TCP_ONLY_ENVS, *_OTHER_MPICH_ENVS)):
+        return
+    os.environ.update(dict.fromkeys(_TCP_ONLY_ENVS, selected[0].name))
+    if ucx_devices is None and not _may_ucx_use_fabric():
+        _export_ucx_devices(selected)
 
 
 def export_gloo_interface(rank0_address: str = "") -> None:
@@ -151,6 +159,28 @@ def describe_network(used: Sequence[Interface]) -> str:
         example = f"{fastest.name} selects the fastest" if is_known else "NAME selects one"
         text += f"; {NETWORK_ENV}={example}"
     return text
+
+
+def _may_ucx_use_fabric() -> bool:
+    """Return True if UCX may use RDMA, which a list of interfaces would take away from it."""
+    # Open MPI's variables do not rule out the fabric for UCX under MPICH or NCCL.
+    if not has_fast_fabric({}):
+        return False
+    listed = os.environ.get("UCX_TLS", "all")
+    transports = set(listed.removeprefix("^").split(","))
+    if listed.startswith("^"):
+        return "ib" not in transports
+    return transports - _UCX_LOCAL_TRANSPORTS != {"tcp"}
+
+
+def _export_ucx_devices(selected: Sequence[Interface]) -> None:
+    """Restrict UCX to these interfaces, without the bridges that its own setting forbids."""
+    if any(interface.is_bridge for interface in selected):
+        # Since 1.16, UCX skips bridges by default, and MPI_Init fails if no device is left.
+        os.environ.setdefault(_UCX_BRIDGE_ENV, "y")
+    allows_bridges = os.environ.get(_UCX_BRIDGE_ENV, "").lower() in ("y", "yes", "on", "1")
+    if names := [each.name for each in selected if allows_bridges or not each.is_bridge]:
+        os.environ[_UCX_ENV] = ",".join(names)
 
 
 def _read_open_mpi_lists(conf_files: Sequence[Path]) -> tuple[str, str]:

@@ -48,6 +48,11 @@ class Network:
         """The speed that most of the drivers report, or 0 if they report none."""
         return median_low(interface.mbit_s for interface in self.interfaces.values())
 
+    @property
+    def is_virtual(self) -> bool:
+        """True if no node has an adapter on this network, as with a VPN."""
+        return all(interface.is_virtual for interface in self.interfaces.values())
+
     def connects(self, nodes: set[int]) -> bool:
         """Return True if each of these nodes is connected, and no link among them has failed."""
         among = [link for node, link in self.links if node in nodes and link.peer in nodes]
@@ -115,11 +120,14 @@ def choose_networks(networks: Sequence[Network], nodes: set[int]) -> list[Networ
     working = [network for network in networks if network.connects(nodes)]
     best_mbit_s = max((network.mbit_s for network in working), default=0)
     fastest = [network for network in working if network.mbit_s >= _EQUAL_SHARE * best_mbit_s]
+    # A tunnel adds no bandwidth to the network that carries it, and Open MPI would load both.
+    fastest = [network for network in fastest if not network.is_virtual] or fastest
     # One TCP stream cannot tell 25 Gbit/s from 200 Gbit/s, but the drivers can.
     reported = [network.reported_mbit_s for network in fastest]
     if all(reported):
         return [network for network in fastest if network.reported_mbit_s == max(reported)]
-    return fastest
+    # Most libraries use only the first.
+    return sorted(fastest, key=lambda network: network.mbit_s, reverse=True)
 
 
 def _make_network(

@@ -60,6 +60,25 @@ def test_equal_networks_are_all_kept():
     assert choose(probed(4, speeds={"eth0": 9000, "eth1": 8000})) == ("eth0,eth1", [])
 
 
+@pytest.mark.parametrize(
+    ("tunnel_mbit_s", "reported", "expected"),
+    [(720, 0, "eth1"), (950, 0, "eth1"), (720, 25000, "eth1"), (9000, 0, "tun0")],
+)
+def test_a_virtual_network_is_chosen_only_if_it_is_clearly_faster(
+    tunnel_mbit_s, reported, expected
+):
+    nodes = probed(3, speeds={"tun0": tunnel_mbit_s, "eth1": 940})
+    for node in nodes:
+        tunnel, adapter = node.interfaces
+        node.interfaces[0] = replace(tunnel, is_virtual=True, mbit_s=reported)
+        node.interfaces[1] = replace(adapter, mbit_s=1000)
+    assert choose(nodes) == (expected, [])
+
+
+def test_equal_networks_of_unknown_speed_are_listed_with_the_faster_one_first():
+    assert choose(probed(4, speeds={"eth0": 8000, "eth1": 9000})) == ("eth1,eth0", [])
+
+
 def test_a_network_of_two_islands_is_not_chosen():
     nodes = probed(8, lambda name, source, target: name == "eth1" and source // 4 != target // 4)
     assert choose(nodes) == choose(nodes, has_failed=True) == ("eth0", [])

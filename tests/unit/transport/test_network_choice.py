@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -17,6 +18,8 @@ from hpctrain.transport.openmpi_tuning import choose_mca_params
 
 SLOW = Interface("eth0", "10.1.0.1", "10.1.0.0/16", mbit_s=1000)
 FAST = Interface("eth1", "10.2.0.1", "10.2.0.0/16", mbit_s=25000)
+UCX = "UCX_NET_DEVICES"
+BRIDGES = "UCX_TCP_BRIDGE_ENABLE"
 OPEN_MPI = "OMPI_MCA_btl_tcp_if_include"
 GLOO = "GLOO_SOCKET_IFNAME"
 
@@ -60,6 +63,50 @@ def test_a_sites_file_wins_and_a_fabric_is_left_alone(tmp_path, monkeypatch):
     file.write_text("btl_tcp_if_exclude = lo,10.2.0.0/16\n")
     assert set(export(file, HPCTRAIN_NETWORK="eth1")) & {OPEN_MPI, "UCX_NET_DEVICES"} == set()
     assert network_choice.find_mpi_interfaces([SLOW, FAST], [file], is_open_mpi=True) == [SLOW]
+
+
+@pytest.mark.parametrize(
+    ("variables", "ucx_devices"),
+    [
+        ({}, None),
+        ({"FI_PROVIDER": "tcp"}, None),
+        ({"OMPI_MCA_pml": "ob1"}, None),
+        ({UCX: "mlx5_0:1,mlx5_1:1"}, "mlx5_0:1,mlx5_1:1"),
+        ({"UCX_TLS": "rc,tcp,sm"}, None),
+        ({"UCX_TLS": "^tcp"}, None),
+        ({"UCX_TLS": "^ud"}, None),
+        ({"UCX_TLS": "tcp,self,sm,cuda_copy"}, "eth1"),
+        ({"UCX_TLS": "^ib"}, "eth1"),
+    ],
+)
+def test_beside_an_rdma_port_tcp_follows_the_choice_and_ucx_keeps_the_fabric(
+    variables, ucx_devices, monkeypatch
+):
+    monkeypatch.setattr(network_choice, "has_fast_fabric", lambda env: "OMPI_MCA_pml" not in env)
+    env = export(HPCTRAIN_NETWORK="eth1", **variables)
+    assert env["FI_TCP_IFACE"] == env["MPIR_CVAR_NEMESIS_TCP_NETWORK_IFACE"] == "eth1"
+    assert env.get(UCX) == ucx_devices
+
+
+@pytest.mark.parametrize(
+    ("network", "variables", "expected"),
+    [
+        ("eth0", {}, ("eth0", None)),
+        ("br0", {}, ("br0", "y")),
+        ("eth0,br0", {}, ("eth0,br0", "y")),
+        ("br0", {BRIDGES: "YES"}, ("br0", "YES")),
+        ("br0", {BRIDGES: "n"}, (None, "n")),
+        ("br0,eth0", {BRIDGES: "n"}, ("eth0", "n")),
+        ("br0", {UCX: "eth0"}, ("eth0", None)),
+    ],
+)
+def test_ucx_is_told_to_use_only_a_bridge_that_it_accepts(
+    network, variables, expected, monkeypatch
+):
+    bridge = replace(FAST, name="br0", is_bridge=True)
+    monkeypatch.setattr(network_choice, "list_interfaces", lambda: [SLOW, bridge])
+    env = export(HPCTRAIN_NETWORK=network, **variables)
+    assert (env.get(UCX), env.get(BRIDGES)) == expected
 
 
 @pytest.mark.parametrize(
