@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import re
 import warnings
@@ -25,7 +26,10 @@ _START_ROWS = 20
 """The layout is inferred from the first `_START_ROWS` rows within `_START_LINES` lines."""
 SEPARATORS = (";", "\t", "|", ",")
 """The candidate separators. If several fit equally well, the earliest is chosen."""
-_BLANKS = r"\s+"
+BLANKS = r"\s+"
+NAMELESS = r"Unnamed: \d.*"
+"""Matches the name that pandas gives to an unnamed column, such as a row index."""
+_NUMBER = re.compile(r"[-+]?[.,]?\d[\d.,]*([eE][-+]?\d+)?")
 # Matches a quoted cell: its opening quote comes first, or follows a separator or a blank.
 _QUOTED = re.compile(r'"(?<![^,;|\s]")[^"]*"')
 _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -58,7 +62,7 @@ def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] 
     with DecompressingReader(path) as stream:
         raw = b"".join(iter_size_checked_chunks(stream))
     kwargs = _choose_options(path, raw, lambda: io.BytesIO(raw), options)
-    with _explain_pandas_errors(path):
+    with explain_pandas_errors(path):
         if text_columns:
             kwargs["dtype"] = _choose_text_dtypes(io.BytesIO(raw), kwargs, text_columns)
         frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
@@ -85,15 +89,81 @@ def iter_csv(
             return files.enter_context(open_decompressed(path))
 
         kwargs = _choose_options(path, start, reopen, options)
-        with _explain_pandas_errors(path):
+        with explain_pandas_errors(path):
             texts = _choose_text_dtypes(reopen(), kwargs, text_columns)
             chunks = pandas.read_csv(reopen(), **kwargs | {"dtype": texts, "chunksize": rows})
         while True:
-            with _explain_pandas_errors(path), stream.wrap_read_errors():
+            with explain_pandas_errors(path), stream.wrap_read_errors():
                 frame = next(chunks, None)
             if frame is None:
                 return
             yield frame
+
+
+def clean_name(name: object) -> str:
+    """Return a column's name without surrounding blanks, and normalized to Unicode NFC."""
+    return to_unicode_nfc(str(name).strip())
+
+
+def is_number(cell: str) -> bool:
+    """Return True if a cell looks like a number, with any decimal mark."""
+    return bool(_NUMBER.fullmatch(cell.strip(' "')))
+
+
+def name_columns(cells: list[str]) -> list[str]:
+    """Return the names that pandas gives to a header's cells, such as price.1 for a repeat."""
+    import pandas
+
+    line = io.StringIO()
+    csv.writer(line).writerow(cells)
+    line.seek(0)
+    return [*map(clean_name, pandas.read_csv(line, nrows=0).columns)]
+
+
+def split_header(line: str, sep: str) -> list[str]:
+    """Return the names in a line that may be the header."""
+    line = line[: csv.field_size_limit()].replace("\0", "")
+    cells = line.split() if sep == BLANKS else next(csv.reader([line], delimiter=sep), [])
+    return [clean_name(cell.strip('" ')) for cell in cells]
+
+
+def detect_layout(path: Path, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options, completed with the encoding, the separator and the lines to skip."""
+    start = _read_start(path)
+    encoding = options.get("encoding", find_encoding(start))
+    lines = _decode_first_lines(path, start, encoding)
+    layout = {"encoding": encoding} | _infer_read_csv_options(path, lines, options) | options
+    return layout | {"sep": str(layout.get("delimiter", layout.get("sep", ",")))}
+
+
+def find_header(path: Path, options: dict[str, Any], names: set[str]) -> dict[str, Any]:
+    """Return the options that find the columns `names` in a file whose first lines begin with #.
+
+    Such a line may be a comment, the header itself, or NumPy's header after a "# ". Only the
+    expected names tell which. Returns {} if the detected layout has them, or if no line does.
+    """
+    if options.keys() & {"skiprows", "header", "names", "comment"}:
+        return {}
+    layout = detect_layout(path, options)
+    lines = read_first_lines(path, options)
+    sep = layout["sep"]
+    first_row = layout.get("skiprows", len(lines))
+    if first_row >= len(lines) or (len(sep) > 1 and sep != BLANKS):
+        return {}
+    if names <= {*split_header(lines[first_row], sep)}:
+        return {"skiprows": first_row}
+    if names <= {*map(clean_name, layout.get("names", ()))}:
+        return {}
+    for number in reversed(range(first_row)):
+        line = lines[number]
+        if not line.startswith("#"):
+            continue
+        # Between blanks, a lone # is no column.
+        if names <= {*split_header(line, sep)} and not (sep == BLANKS and line[1:2].isspace()):
+            return {"skiprows": number}
+        if names <= {*(cells := split_header(line.lstrip("# "), sep))}:
+            return {"skiprows": number + 1, "names": cells}
+    return {}
 
 
 def _choose_text_dtypes(
@@ -103,7 +173,7 @@ def _choose_text_dtypes(
     import pandas
 
     names = pandas.read_csv(file, **kwargs | {"nrows": 1, "skipfooter": 0}).columns
-    return {name: str for name in names if to_unicode_nfc(str(name).strip()) in text_columns}
+    return {name: str for name in names if clean_name(name) in text_columns}
 
 
 def _choose_options(
@@ -112,17 +182,15 @@ def _choose_options(
     """Return the arguments of `pandas.read_csv` for a file that begins with `start`."""
     import pandas
 
-    if start.startswith(_ARCHIVES):
-        raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
     encoding = options.get("encoding", find_encoding(start))
     lines = _decode_first_lines(path, start, encoding)
-    sniffed = _infer_read_csv_options(path, lines, options.get("sep", options.get("delimiter")))
+    sniffed = _infer_read_csv_options(path, lines, options)
     kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
     kwargs |= sniffed | options
     if "delimiter" in options:
         kwargs.pop("sep", None)
     if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
-        with _explain_pandas_errors(path):
+        with explain_pandas_errors(path):
             texts = pandas.read_csv(reopen(), **kwargs | _PREVIEW_OPTIONS)
             if kwargs["sep"] == ";":
                 _reject_ambiguous_decimals(path, texts)
@@ -131,7 +199,7 @@ def _choose_options(
 
 
 @contextmanager
-def _explain_pandas_errors(path: Path) -> Iterator[None]:
+def explain_pandas_errors(path: Path) -> Iterator[None]:
     """Turn the errors and parser warnings of `pandas.read_csv` into errors with a remedy."""
     import pandas
 
@@ -176,13 +244,19 @@ def check_column_count(path: Path, n_columns: int) -> None:
 
 def read_first_lines(path: Path, options: dict[str, Any]) -> list[str]:
     """Return the lines of a CSV file in which its header is looked for."""
-    with DecompressingReader(path) as stream:
-        start = b"".join(islice(iter_size_checked_chunks(stream), 1))
+    start = _read_start(path)
     return _decode_first_lines(path, start, options.get("encoding", find_encoding(start)))
+
+
+def _read_start(path: Path) -> bytes:
+    with DecompressingReader(path) as stream:
+        return b"".join(islice(iter_size_checked_chunks(stream), 1))
 
 
 def _decode_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     """Decode the first lines of a CSV file, from which its separator and header are detected."""
+    if raw.startswith(_ARCHIVES):
+        raise DataError(f"{path}: is an Excel file or another archive; save the sheet as CSV")
     lines = []
     n_rows = 0
     try:
@@ -205,7 +279,7 @@ def _decode_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     return lines
 
 
-def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> dict[str, Any]:
+def _infer_read_csv_options(path: Path, lines: list[str], options: dict[str, Any]) -> dict[str, Any]:
     """Infer options of `pandas.read_csv` from the first lines of a file, and check its width."""
     filled = [number for number, line in enumerate(lines) if line.strip()]
     rows = [number for number in filled if not lines[number].startswith("#")]
@@ -218,20 +292,29 @@ def _infer_read_csv_options(path: Path, lines: list[str], given_sep: object) -> 
     if for_excel:
         sep = first[len("sep=")]
     else:
+        given_sep = options.get("sep", options.get("delimiter"))
         is_usable = isinstance(given_sep, str) and len(given_sep) == 1
         sep = str(given_sep) if is_usable else _detect_separator(bare)
     check_column_count(path, max(_count_cells(row, sep) for row in bare))
     if for_excel:
         return {"sep": sep, "skiprows": rows[0] + 1}
-    if sep != _BLANKS and _count_filled_cells(lines[rows[-1]], sep) >= _TITLE_MIN_CELLS:
+    if sep != BLANKS and _count_filled_cells(lines[rows[-1]], sep) >= _TITLE_MIN_CELLS:
         # Skip the title lines, which have at most one filled cell.
         rows = [*dropwhile(lambda number: _count_filled_cells(lines[number], sep) < 2, rows)]
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
+    if "names" in options:
+        # Without a header, a line such as "#1,2.5" is the first row and no comment.
+        numbers = [*map(is_number, first.split(sep)[1:])]
+        alike = [n for n in above if [*map(is_number, lines[n].split(sep)[1:])] == numbers]
+        return {"sep": sep, "skiprows": alike[0] if alike and any(numbers) else rows[0]}
+    given = options.get("skiprows")
+    is_header = given in above or (given == rows[0] and not all(map(is_number, split_header(first, sep))))
     has_word = re.search(r"[^\W\d_]{2}", first)  # two letters in a row
-    if above and not has_word:  # `numpy.savetxt` writes the column names as a comment line.
+    if above and not has_word and not is_header:
+        # `numpy.savetxt` writes the column names as a comment line.
         names = lines[above[-1]].lstrip("# ")
-        split = names.split(None if sep == _BLANKS else sep)
+        split = names.split(None if sep == BLANKS else sep)
         return {"sep": sep, "skiprows": rows[0], "names": [name.strip('" ') for name in split]}
     return {"sep": sep, "skiprows": rows[0]}
 
@@ -246,10 +329,10 @@ def _detect_separator(rows: list[str]) -> str:
     if 2 * fits[best] >= len(rows):
         return best
     if not fits[best]:
-        return _BLANKS
-    blanks_fit_all_rows = _longest_run_of_equal_width(rows, _BLANKS) == len(rows)
+        return BLANKS
+    blanks_fit_all_rows = _longest_run_of_equal_width(rows, BLANKS) == len(rows)
     if blanks_fit_all_rows and best not in rows[0]:
-        return _BLANKS
+        return BLANKS
     return best
 
 
@@ -263,7 +346,7 @@ def _longest_run_of_equal_width(rows: list[str], sep: str) -> int:
 
 
 def _count_cells(row: str, sep: str) -> int:
-    return len(row.split()) if sep == _BLANKS else row.count(sep) + 1
+    return len(row.split()) if sep == BLANKS else row.count(sep) + 1
 
 
 def _count_filled_cells(line: str, sep: str) -> int:
