@@ -110,8 +110,10 @@ def looks_like_id(name: str, values_N: np.ndarray) -> bool:
 
     Such a column has whole numbers, and is named like an id or counts the rows in any order.
     """
+    if (values_N != values_N.round()).any():
+        return False
     distinct = np.unique(values_N)
-    if len(distinct) < _MIN_IDS or (distinct % 1).any():
+    if len(distinct) < _MIN_IDS:
         return False
     is_unique = len(distinct) == len(values_N)
     # Many measured quantities are also called "index", so this name alone does not indicate an id.

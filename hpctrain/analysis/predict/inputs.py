@@ -21,6 +21,12 @@ from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, tabular
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.sources.table_encoding import (
+    EncodedColumn,
+    check_mean_count,
+    iter_blocks,
+    list_one_hot_columns,
+)
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.runs.data_description import DataDescription
@@ -139,23 +145,38 @@ def _read_table(
             )
         kept = copy_columns(path, next(copies).reindex(frame.index), keep) if keep else {}
         parts = [
-            _encode_categories(path, frame[name], words[name], matchable.get(name), warned)
+            _parse_categories(path, frame[name], words[name], matchable.get(name), warned)
             if name in words
             else _parse_numbers(path, frame[name])
             for name in columns
         ]
-        for name, part_NK in zip(columns, parts, strict=True):
-            is_empty_N = ~np.isfinite(part_NK).all(1)
+        is_unusable_N = np.zeros(len(frame), bool)
+        for name, (_, is_empty_N) in zip(columns, parts, strict=True):
             if is_empty_N.any() and not config.drop_empty:
                 raise DataError(
                     f"{path}: {name} is empty or infinite in row {frame.index[is_empty_N][0]}. "
                     "With --set data.drop_empty=true, such rows get no prediction"
                 )
-        values_ND = np.concatenate(parts, axis=1)
+            is_unusable_N |= is_empty_N
+        inputs_ND, is_finite_N = _encode_rows(config, [c for part, _ in parts for c in part])
+        unusable = set(np.flatnonzero(is_unusable_N | ~is_finite_N).tolist())
+        yield InputBatch(frame.index.tolist(), inputs_ND, unusable, kept)
+
+
+def _encode_rows(config: NamedColumns, columns: list[EncodedColumn]) -> tuple[Tensor, np.ndarray]:
+    """Return the model's inputs (N, D), and which rows are finite after standardization (N,)."""
+    if config.standardise:
+        check_mean_count("", config.mean, len(columns))
+    n_rows = len(columns[0].values_N)
+    inputs_ND = torch.empty(n_rows, len(columns), dtype=torch.float32)
+    is_finite_N = np.ones(n_rows, bool)
+    for span, values_NK in iter_blocks(columns):
         if config.standardise:
-            values_ND = (values_ND - np.array(config.mean)) / np.array(config.std)
-        unusable = set(np.flatnonzero(~np.isfinite(values_ND).all(1)).tolist())
-        yield InputBatch(frame.index.tolist(), torch.from_numpy(values_ND).float(), unusable, kept)
+            values_NK -= config.mean[span]
+            values_NK /= config.std[span]
+        is_finite_N &= np.isfinite(values_NK).all(1)
+        inputs_ND[:, span] = torch.from_numpy(values_NK)
+    return inputs_ND, is_finite_N
 
 
 def copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]]:
@@ -188,10 +209,10 @@ def _find_categories_matched_by_value(
     return matchable
 
 
-def _encode_categories(
+def _parse_categories(
     path: Path, column: Any, inputs: list[str], by_value: list[str] | None, warned: set[str]
-) -> np.ndarray:
-    """Return the one-hot encoding (N, len(inputs)), with NaN for an empty cell.
+) -> tuple[list[EncodedColumn], np.ndarray]:
+    """Return a one-hot column for each of the categories `inputs`, and which cells are empty (N,).
 
     With `by_value`, only these categories are known, and cells match them by their value.
     """
@@ -212,10 +233,8 @@ def _encode_categories(
             f"{unknown.index[0]}, but training knew only {listed or 'others'}. Unknown categories "
             "count as none of these"
         )
-    encoded_NK = np.stack([(texts == value).to_numpy(np.float64) for value in inputs], axis=1)
-    encoded_NK[~texts.isin(known).to_numpy(bool)] = 0
-    encoded_NK[(texts == "").to_numpy(bool)] = np.nan
-    return encoded_NK
+    columns = list_one_hot_columns(texts.where(texts.isin(known)), inputs)
+    return columns, (texts == "").to_numpy(bool)
 
 
 def _check_spelling(path: Path, name: str, unknown: Any, known: list[str]) -> None:
@@ -233,8 +252,8 @@ def _check_spelling(path: Path, name: str, unknown: Any, known: list[str]) -> No
             )
 
 
-def _parse_numbers(path: Path, column: Any) -> np.ndarray:
-    """Return a column as (N, 1) float64, with NaN for an empty cell."""
+def _parse_numbers(path: Path, column: Any) -> tuple[list[EncodedColumn], np.ndarray]:
+    """Return a column of numbers, and which of its cells are empty or infinite (N,)."""
     import pandas
 
     if not pandas.api.types.is_numeric_dtype(column):
@@ -249,4 +268,4 @@ def _parse_numbers(path: Path, column: Any) -> np.ndarray:
                 f"run needs a number. {hint}"
             )
     values_N: np.ndarray = column.to_numpy(np.float64, na_value=np.nan)
-    return values_N[:, None]
+    return [EncodedColumn(values_N)], ~np.isfinite(values_N)

@@ -12,6 +12,7 @@ from typing import Any
 
 from hpctrain.data.file_io import DecompressingReader, open_decompressed
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.sources.csv_sniffer import check_column_count
 from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import ConfigError, DataError
 
@@ -32,7 +33,7 @@ def iter_json(
     column of integers into floats if one is missing.
 
     Raises:
-        DataError: A line is no JSON object.
+        DataError: A line is no JSON object, or there are too many columns.
         ConfigError: There is no such encoding.
     """
     import pandas
@@ -41,6 +42,7 @@ def iter_json(
     names: dict[str, None] = {}  # A key that the later objects lack is still a column.
     while chunk := list(islice(records, rows)):
         names |= {name: None for record in chunk for name in record}
+        check_column_count(path, len(names))  # The frame has a cell for every key in every row.
         frame = pandas.DataFrame(chunk, columns=list(names), dtype=object)
         for name in names:
             if to_unicode_nfc(name.strip()) not in text_columns:

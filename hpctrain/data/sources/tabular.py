@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -28,6 +29,12 @@ from hpctrain.data.sources.csv_sniffer import (
     read_csv,
 )
 from hpctrain.data.sources.json_table import is_json, iter_json
+from hpctrain.data.sources.table_encoding import (
+    EncodedColumn,
+    check_mean_count,
+    list_one_hot_columns,
+    write_splits,
+)
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -69,7 +76,8 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
         ConfigError: a key does not fit the columns.
         BackendError: pandas is not installed.
     """
-    shared = load_into_shared_memory(node, lambda: parse_table_for_loading(config))
+    with _explain_memory_error(config):
+        shared = load_into_shared_memory(node, lambda: parse_table_for_loading(config))
     arrays = shared.arrays
     meta = shared.metadata
     train = InMemoryArrayDataset(arrays["train_inputs"], arrays["train_targets"])
@@ -86,12 +94,19 @@ def load_tabular_dataset(config: NamedColumns, node: Communicator, seed: int) ->
 def parse_table_for_loading(config: NamedColumns) -> ArrayLoadPlan:
     """Parse and preprocess a CSV or Parquet table, ready for loading into shared memory.
 
-    Returns the shapes of the arrays to allocate, and a function that fills them.
+    Returns the shapes of the arrays to allocate, and a function that encodes the table into them.
+    All limits are checked before that function is called.
 
     Raises the same errors as `load_tabular_dataset`. Local.
     """
-    try:
+    with _explain_memory_error(config):
         return _preprocess_table(config)
+
+
+@contextmanager
+def _explain_memory_error(config: NamedColumns) -> Iterator[None]:
+    try:
+        yield
     except MemoryError:
         raise DataError(
             f"{config.train}: the table does not fit into this process's memory. Request more "
@@ -120,12 +135,13 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
     data, _ = _drop_incomplete_rows(config, files, data)
     if not len(data):
         return
-    for name in data:
+    numbers = _extract_valid_numbers(config, data)
+    for name in data.columns.difference(list(numbers), sort=False):
         _parse_column(config, files, data[name], ())
 
 
 def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
-    """Read the table, select and encode its columns, split its rows and standardize them."""
+    """Read the table, select and check its columns, split its rows and plan their encoding."""
     try:
         import pandas
     except ImportError:
@@ -149,12 +165,12 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     spelled = spelled.reindex(data.index)
     targets_N, meta = encode_targets(config, path, columns, ~held_out, spelled.get(targets[0]))
     meta["found"]["codes_as_numbers"] = config.codes_as_numbers and bool(codes)
-    is_regression = meta["task"] == "regression"
 
-    train, test = split_rows(config, held_out, None if is_regression else targets_N)
+    train, test = split_rows(config, held_out, None if meta["task"] == "regression" else targets_N)
 
     notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
-    parts = []
+    numbers = _extract_valid_numbers(config, data)
+    encoded = []
     vocab: dict[str, list[str]] = {}
     texts: dict[str, str] = {}
     n_inputs = len(inputs)
@@ -166,10 +182,14 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
             if categorical.needs_matching_by_value(spelled[name][~held_out], known):
                 by_value.append(name)
             column = categorical.match_categories(spelled[name], known, by_value=name in by_value)
+        elif name in numbers:
+            column = numbers[name]
         else:
             column = _parse_column(config, files, data[name], known)
         if column.dtype == np.float64:
-            if not config.inputs and looks_like_id(name, column.to_numpy()[~held_out]):
+            values_N = np.asarray(column)
+            encoded.append(EncodedColumn(values_N))
+            if not config.inputs and looks_like_id(name, values_N[~held_out]):
                 warnings.append(_describe_id_column(name))
         else:
             vocab[name] = known or categorical.list_column_categories(path, column.iloc[train])
@@ -187,36 +207,51 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
                     text += _OLD_CODES
                 warnings.append(text)
             notes.append(categorical.describe_similar_spellings(name, vocab[name] + new))
-            column = pandas.DataFrame({value: column == value for value in vocab[name]})
-        parts.append(column.to_numpy(np.float64).reshape(len(data), -1))
-    inputs_ND, scale = _standardize_columns(config, "", np.concatenate(parts, axis=1), train)
-    meta["found"] |= {"words": vocab} | scale
-    if is_regression:
-        targets_N, scale = _standardize_columns(config, "target_", targets_N, train)
-        meta["found"] |= scale
+            encoded += list_one_hot_columns(column, vocab[name])
+    meta["found"]["words"] = vocab
     described = [_summarize_columns(inputs, texts, targets, left_out), *filter(None, notes)]
     meta |= {"input_columns": inputs, "matched_by_value": by_value}
     meta["warnings"] = warnings[:_MAX_LISTED]
     meta["columns"] = "; ".join(described[:_MAX_LISTED])
-    return _plan_table_arrays(inputs_ND, targets_N, {"train": train, "test": test}, meta)
+    return _plan_table_arrays(config, encoded, targets_N, {"train": train, "test": test}, meta)
 
 
 def _plan_table_arrays(
-    inputs_ND: np.ndarray, targets_N: np.ndarray, rows: dict[str, np.ndarray], meta: dict[str, Any]
+    config: NamedColumns,
+    inputs: list[EncodedColumn],
+    targets_N: np.ndarray,
+    rows: dict[str, np.ndarray],
+    meta: dict[str, Any],
 ) -> ArrayLoadPlan:
-    """Return the plan that copies the `rows` of each split into shared memory."""
-    target_dtype = "float32" if meta["task"] == "regression" else "int64"
-    arrays: dict[str, np.ndarray] = {}
+    """Return the plan that encodes the `rows` of each split directly into shared memory."""
+    is_regression = meta["task"] == "regression"
+    # Each part has its columns, and the prefix of its keys in the configuration.
+    parts = {"inputs": (inputs, "")}
+    if is_regression:
+        parts["targets"] = ([*map(EncodedColumn, targets_N.T)], "target_")
+    if config.standardise:
+        for columns, prefix in parts.values():
+            check_mean_count(prefix, getattr(config, f"{prefix}mean"), len(columns))
+    target_dtype = np.float32 if is_regression else np.int64
+    shapes: dict[str, tuple[tuple[int, ...], Any]] = {}
     for split, indices in rows.items():
-        arrays[f"{split}_inputs"] = inputs_ND[indices].astype(np.float32)
-        arrays[f"{split}_targets"] = targets_N[indices].astype(target_dtype)
+        shapes[f"{split}_inputs"] = ((len(indices), len(inputs)), np.float32)
+        shapes[f"{split}_targets"] = ((len(indices), *targets_N.shape[1:]), target_dtype)
 
+    @_explain_memory_error(config)
     def fill(shared: dict[str, np.ndarray]) -> dict[str, Any]:
-        for name, values in arrays.items():
-            shared[name][:] = values
-        return {}
+        found = dict(meta["found"])
+        for part, (columns, prefix) in parts.items():
+            outputs = {split: shared[f"{split}_{part}"] for split in rows}
+            scale = getattr(config, f"{prefix}mean"), getattr(config, f"{prefix}std")
+            used = write_splits(columns, rows, outputs, scale if config.standardise else None)
+            found |= {prefix + key: values for key, values in used.items()}
+        if not is_regression:
+            for split, indices in rows.items():
+                shared[f"{split}_targets"][:] = targets_N[indices]
+        return {"found": found}
 
-    return ArrayLoadPlan({name: (a.shape, a.dtype) for name, a in arrays.items()}, fill, meta)
+    return ArrayLoadPlan(shapes, fill, meta)
 
 
 def split_rows(
@@ -321,6 +356,8 @@ def read_dataframe(path: Path, options: dict[str, Any], text_columns: Collection
         frame = frame.dropna(how="all")
     else:
         try:
+            if "columns" not in options:
+                check_column_count(path, _count_parquet_columns(path))
             frame = pandas.read_parquet(path, **options)
         except ImportError:
             raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
@@ -359,6 +396,14 @@ def iter_table_chunks(
         frame.index = range(start, start + len(frame))
         start += len(frame)
         yield _clean_column_names(path, frame.dropna(how="all"))
+
+
+def _count_parquet_columns(path: Path) -> int:
+    """Return the number of columns in a Parquet table's schema, without reading its rows."""
+    from pyarrow import dataset
+
+    names = dataset.dataset(path, partitioning="hive").schema.names
+    return sum(not name.startswith("__index_level_") for name in names)  # pandas' unnamed index
 
 
 def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
@@ -419,7 +464,7 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     Raises:
         DataError: There are such cells and `drop_empty` is off, or a cell is too long.
     """
-    infinite = data.isin([np.inf, -np.inf])
+    infinite = _find_infinite_cells(data)
     empty = data.isna()
     text_columns = data.select_dtypes(exclude=["number", "bool"]).columns
     for name in text_columns:
@@ -432,7 +477,7 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
                 "column to data.leave_out"
             )
         empty[name] |= lengths == 0
-    unusable = empty | infinite
+    unusable = empty | infinite.to_numpy()
     rows = unusable.any(axis=1)
     if not rows.any():
         return data, ""
@@ -459,6 +504,19 @@ def _drop_incomplete_rows(config: NamedColumns, files: _Files, data: Any) -> tup
     )
 
 
+def _find_infinite_cells(data: Any) -> Any:
+    """Return a DataFrame that is True where a table's cell is infinite."""
+    import pandas
+
+    kinds_D = np.array([dtype.kind for dtype in data.dtypes])
+    infinite_ND = np.zeros(data.shape, bool)
+    # `isin` takes one column at a time, which is too slow for the numbers of a wide table.
+    floats_NK = data.loc[:, kinds_D == "f"].to_numpy(np.float64, na_value=np.nan)
+    infinite_ND[:, kinds_D == "f"] = np.isinf(floats_NK)
+    infinite_ND[:, kinds_D == "O"] = data.loc[:, kinds_D == "O"].isin([np.inf, -np.inf])
+    return pandas.DataFrame(infinite_ND, data.index, data.columns)
+
+
 def _cell_text_lengths(path: Path, column: Any) -> Any:
     """Return the number of characters in each cell of a table column.
 
@@ -471,6 +529,23 @@ def _cell_text_lengths(path: Path, column: Any) -> Any:
         f"{path}: {column.name} holds lists or binary data, not a number or a text in each row; "
         f'data.leave_out = ["{column.name}"] drops this column'
     )
+
+
+def _get_magnitude_limit(config: NamedColumns) -> float:
+    return MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
+
+
+def _extract_valid_numbers(config: NamedColumns, data: Any) -> dict[str, np.ndarray]:
+    """Return the columns that already hold numbers within the limit, as float64, by name.
+
+    They are converted together, because a pandas call for each takes seconds in a wide table.
+    The other columns need `_parse_column`.
+    """
+    is_numeric_D = np.array([dtype.kind in "biuf" for dtype in data.dtypes])
+    numbers = data.loc[:, is_numeric_D & ~data.columns.isin(config.words)]
+    values_KN = numbers.to_numpy(np.float64).T
+    is_valid_K = np.maximum(values_KN.max(1), -values_KN.min(1)) <= _get_magnitude_limit(config)
+    return dict(compress(zip(numbers.columns.tolist(), values_KN, strict=True), is_valid_K))
 
 
 def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Sequence[str]) -> Any:
@@ -498,7 +573,7 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
                 return texts
             _raise_mixed_type_column(config, files, texts, numbers.notna(), is_word)
     numbers = numbers.astype(np.float64)
-    limit = MAX_MAGNITUDE if config.standardise else float(np.finfo(np.float32).max)
+    limit = _get_magnitude_limit(config)
     if (sizes := np.abs(numbers.to_numpy())).max() > limit:
         row = sizes.argmax()
         split, _ = numbers.index[row]
@@ -677,32 +752,6 @@ def _name_classes_as_spelled(
     value_of = dict(zip(texts, values_N.tolist(), strict=True))
     names = sorted(value_of, key=lambda name: (value_of[name], name))
     return names, texts.map({name: index for index, name in enumerate(names)}).to_numpy(np.int64)
-
-
-def _standardize_columns(
-    config: NamedColumns, prefix: str, values_ND: np.ndarray, train: np.ndarray
-) -> tuple[np.ndarray, dict[str, list[float]]]:
-    """Scale each column to mean 0 and standard deviation 1 over the training rows.
-
-    A mean and std in the configuration take precedence. The ones used are also returned, by config
-    key.
-    """
-    if not config.standardise:
-        return values_ND, {}
-    mean_D, std_D = (np.array(getattr(config, prefix + key)) for key in ("mean", "std"))
-    if not len(std_D):
-        train_ND = values_ND[train]
-        mean_D = train_ND.mean(0)
-        std_D = train_ND.std(0)
-        # Constant columns are found by their range, because rounding may give a std of 1e-17.
-        std_D[train_ND.min(0) == train_ND.max(0)] = 1.0
-    if len(mean_D) != values_ND.shape[1]:
-        raise ConfigError(
-            f"data.{prefix}mean has {len(mean_D)} values for {values_ND.shape[1]} columns; give "
-            f"one for each, or remove it and data.{prefix}std to have them measured"
-        )
-    stats = {f"{prefix}mean": mean_D.tolist(), f"{prefix}std": std_D.tolist()}
-    return (values_ND - mean_D) / std_D, stats
 
 
 def _summarize_columns(
