@@ -142,7 +142,7 @@ def find_header(path: Path, options: dict[str, Any], names: set[str]) -> dict[st
     Such a line may be a comment, the header itself, or NumPy's header after a "# ". Only the
     expected names tell which. Returns {} if the detected layout has them, or if no line does.
     """
-    if options.keys() & {"skiprows", "header", "names", "comment"}:
+    if options.keys() & {"skiprows", "header", "names"}:
         return {}
     layout = detect_layout(path, options)
     lines = read_first_lines(path, options)
@@ -151,8 +151,8 @@ def find_header(path: Path, options: dict[str, Any], names: set[str]) -> dict[st
     if first_row >= len(lines) or (len(sep) > 1 and sep != BLANKS):
         return {}
     if names <= {*split_header(lines[first_row], sep)}:
-        return {"skiprows": first_row}
-    if names <= {*map(clean_name, layout.get("names", ()))}:
+        return {"skiprows": first_row, "header": 0}
+    if "comment" in options or names <= {*map(clean_name, layout.get("names", ()))}:
         return {}
     for number in reversed(range(first_row)):
         line = lines[number]
@@ -160,7 +160,7 @@ def find_header(path: Path, options: dict[str, Any], names: set[str]) -> dict[st
             continue
         # Between blanks, a lone # is no column.
         if names <= {*split_header(line, sep)} and not (sep == BLANKS and line[1:2].isspace()):
-            return {"skiprows": number}
+            return {"skiprows": number, "header": 0}
         if names <= {*(cells := split_header(line.lstrip("# "), sep))}:
             return {"skiprows": number + 1, "names": cells}
     return {}
@@ -279,10 +279,12 @@ def _decode_first_lines(path: Path, raw: bytes, encoding: str) -> list[str]:
     return lines
 
 
-def _infer_read_csv_options(path: Path, lines: list[str], options: dict[str, Any]) -> dict[str, Any]:
+def _infer_read_csv_options(
+    path: Path, lines: list[str], options: dict[str, Any]
+) -> dict[str, Any]:
     """Infer options of `pandas.read_csv` from the first lines of a file, and check its width."""
     filled = [number for number, line in enumerate(lines) if line.strip()]
-    rows = [number for number in filled if not lines[number].startswith("#")]
+    rows = [number for number in filled if not lines[number].startswith("#")] or filled
     if not rows:
         return {}
     first = lines[rows[0]]
@@ -300,7 +302,12 @@ def _infer_read_csv_options(path: Path, lines: list[str], options: dict[str, Any
         return {"sep": sep, "skiprows": rows[0] + 1}
     if sep != BLANKS and _count_filled_cells(lines[rows[-1]], sep) >= _TITLE_MIN_CELLS:
         # Skip the title lines, which have at most one filled cell.
-        rows = [*dropwhile(lambda number: _count_filled_cells(lines[number], sep) < 2, rows)]
+        def is_title(number: int) -> bool:
+            line = lines[number]
+            is_row = "names" in options and sep in line and any(map(is_number, line.split(sep)))
+            return _count_filled_cells(line, sep) < 2 and not is_row
+
+        rows = [*dropwhile(is_title, rows)]
         first = lines[rows[0]]
     above = [number for number in filled if number < rows[0] and lines[number].startswith("#")]
     if "names" in options:
@@ -308,8 +315,7 @@ def _infer_read_csv_options(path: Path, lines: list[str], options: dict[str, Any
         numbers = [*map(is_number, first.split(sep)[1:])]
         alike = [n for n in above if [*map(is_number, lines[n].split(sep)[1:])] == numbers]
         return {"sep": sep, "skiprows": alike[0] if alike and any(numbers) else rows[0]}
-    given = options.get("skiprows")
-    is_header = given in above or (given == rows[0] and not all(map(is_number, split_header(first, sep))))
+    is_header = options.get("header") == 0 or options.get("skiprows") in above
     has_word = re.search(r"[^\W\d_]{2}", first)  # two letters in a row
     if above and not has_word and not is_header:
         # `numpy.savetxt` writes the column names as a comment line.

@@ -20,8 +20,10 @@ from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
+from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
 from hpctrain.data.sources.csv_sniffer import (
     MAX_COLUMNS,
+    NAMELESS,
     SELECTING_OPTIONS,
     check_column_count,
     check_no_totals_row,
@@ -56,8 +58,6 @@ _LISTED_CATEGORIES = 20
 _MAX_LISTED = 12
 _TEST_FRACTION = 0.2
 """The validation fraction if neither `test` nor `test_fraction` is given."""
-_NAMELESS = r"Unnamed: \d.*"
-"""Matches the name that pandas gives to an unnamed column, such as a row index."""
 _DATE = re.compile(r"\d{1,4}([-/.])\d{1,2}\1\d{1,4}")
 # Matches a number such as "$5" or "5 kg". The groups are the text before it and after it.
 _WITH_UNIT = re.compile(r"[-+]?([^\d.,+#-]{0,8})[-+]?\d[\d.,' \xa0]*(\D{0,8})")
@@ -123,8 +123,9 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
 
     files = find_required_files(config)
     config = _normalize_column_names(config)
+    options = _prepare_files(config, files, rows)
     frames = {
-        key: next(iter_table_chunks(file, config.options, config.words, rows), pandas.DataFrame())
+        key: next(iter_table_chunks(file, options[key], config.words, rows), pandas.DataFrame())
         for key, file in files.items()
     }
     inputs, targets, _ = _select_columns(config, files, frames)
@@ -150,10 +151,11 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     files = find_required_files(config)
     config = _normalize_column_names(config)
     path = files["train"]
-    frames = {key: read_dataframe(file, config.options) for key, file in files.items()}
+    options = _prepare_files(config, files)
+    frames = {key: read_dataframe(file, options[key]) for key, file in files.items()}
     inputs, targets, left_out = _select_columns(config, files, frames)
     codes = _find_code_columns(config, frames, inputs, targets)
-    spelled = _read_spellings(config, files, frames, [] if config.codes_as_numbers else codes)
+    spelled = _read_spellings(options, files, frames, [] if config.codes_as_numbers else codes)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, dropped = _drop_incomplete_rows(config, files, data)
     held_out = data.index.get_level_values(0) == "test"
@@ -285,6 +287,15 @@ def _normalize_column_names(config: NamedColumns) -> NamedColumns:
     return config.model_copy(update={**update, "words": vocab})
 
 
+def _prepare_files(config: NamedColumns, files: _Files, rows: int | None = None) -> dict[str, Any]:
+    """Check the CSV files, or their first `rows` rows, and return the options of each file."""
+    use = ColumnUse({*config.targets, *config.inputs}, {*config.leave_out}, not config.inputs)
+    return {
+        key: prepare_csv(file, config.options, use, rows) if is_csv(file) else config.options
+        for key, file in files.items()
+    }
+
+
 def _find_code_columns(
     config: NamedColumns, frames: Mapping[str, Any], inputs: list[str], targets: list[str]
 ) -> list[str]:
@@ -303,7 +314,7 @@ def _find_code_columns(
 
 
 def _read_spellings(
-    config: NamedColumns, files: _Files, frames: Mapping[str, Any], names: list[str]
+    options: Mapping[str, Any], files: _Files, frames: Mapping[str, Any], names: list[str]
 ) -> Any:
     """Return the columns `names` of all files in their original spelling, such as 01 instead of 1.
 
@@ -316,7 +327,7 @@ def _read_spellings(
     for key, frame in frames.items():
         is_text = all(pandas.api.types.is_string_dtype(frame[name]) for name in names)
         is_spelled = is_text or _is_parquet(files[key])
-        spelled = frame if is_spelled else read_dataframe(files[key], config.options, names)
+        spelled = frame if is_spelled else read_dataframe(files[key], options[key], names)
         parts[key] = spelled[names]
     return pandas.concat(parts)
 
@@ -437,7 +448,7 @@ def _select_columns(
     """Return the names of the input columns, the target columns and the unused columns."""
     columns = list(frames["train"])
     targets = list(config.targets)
-    nameless = [name for name in columns if re.match(_NAMELESS, name)]
+    nameless = [name for name in columns if re.match(NAMELESS, name)]
     without = {*config.leave_out, *targets, *nameless}
     inputs = config.inputs or [name for name in columns if name not in without]
     for key, names in {"targets": targets, "inputs": inputs, "leave_out": config.leave_out}.items():
@@ -760,5 +771,5 @@ def _summarize_columns(
     """Format a one-line summary of the target, input and unused columns."""
     labels = [f"{n} ({texts[n]})" if n in texts else n for n in inputs]
     text = f"{join_truncated(targets, _MAX_LISTED)} from {join_truncated(labels, _MAX_LISTED)}"
-    left = [re.sub(_NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
+    left = [re.sub(NAMELESS, "a column without a name", name) for name in left_out[:_MAX_LISTED]]
     return text + (f"; left out: {', '.join(left)}" if left else "")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 from collections.abc import Collection, Iterator, Sequence
 from importlib.util import find_spec
@@ -12,7 +11,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
-from hpctrain.data.sources.csv_sniffer import SEPARATORS, read_first_lines
+from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
+from hpctrain.data.sources.csv_sniffer import SEPARATORS, read_first_lines, split_header
 from hpctrain.data.sources.tabular import is_csv, iter_table_chunks, read_dataframe
 from hpctrain.data.text_table.chat import Conversation
 from hpctrain.errors import BackendError, ConfigError, DataError
@@ -51,6 +51,7 @@ def iter_frames(
     text_columns = columns if as_text else []
     if is_csv(path):
         options = {"keep_default_na": False} | _find_header(path, options, columns) | options
+        options = prepare_csv(path, options, ColumnUse(columns))
     if options.keys() & ROW_OPTIONS:
         whole = read_dataframe(path, options, text_columns)
         whole.index += 1
@@ -74,13 +75,12 @@ def _find_header(path: Path, options: dict[str, Any], names: Collection[str]) ->
     if options.keys() & {"sep", "delimiter", "skiprows", "header", "names"}:
         return {}
     lines = read_first_lines(path, options)
-    for number, line in enumerate(lines):
+    # A comment may list the names too, so the first line below the comments takes precedence.
+    uncommented = [at for at, line in enumerate(lines) if line.strip() and line[0] != "#"]
+    for number in [*uncommented[:1], *range(len(lines))]:
         for sep in reversed(SEPARATORS):  # A file with a single column gets the comma.
-            cells = next(
-                csv.reader([line[: csv.field_size_limit()].replace("\0", "")], delimiter=sep), []
-            )
-            if {to_unicode_nfc(cell.strip()) for cell in cells}.issuperset(names):
-                return {"sep": sep, "skiprows": number}
+            if {*split_header(lines[number], sep)}.issuperset(names):
+                return {"sep": sep, "skiprows": number, "header": 0}
     return {}
 
 
