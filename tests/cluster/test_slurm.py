@@ -96,6 +96,26 @@ def test_a_job_at_its_time_limit_saves_in_time_and_is_chained(
     assert losses(run) == expected
 
 
+def test_a_follow_up_job_keeps_the_options_of_a_manual_sbatch(site: Site, slurm: Slurm) -> None:
+    config = site.config(8, limit_at=5)
+    options = ("--nodes=1", "--time=1h", "--after-stop=chain", "--dry-run")
+    submit = site.submit_argv(config, *options, scheduler="slurm")
+    script = slurm.call("bash", "-c", '"$@" 2>/dev/null', "-", *submit, cwd=site.folder)
+    script = script.replace("\nranks_per_node=", '\necho "color $COLOR"\nranks_per_node=', 1)
+    path = site.folder / "runs/job.job/job-001.sh"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(re.sub(r"(?m)^code=\S+", "code=''", script))
+    manual = ("-A", "mine", "-p", "abrupt", "-N2", "-t", "59", "--export=ALL,COLOR=red")
+    first = slurm.sbatch(*manual, str(path), cwd=site.folder)
+    assert slurm.wait(first)["ExitCode"] == "75:0", site.log("runs/job", first)
+    second = str(int(first) + 1)
+    table = slurm.wait(second)
+    kept = [table[name] for name in ("Account", "Partition", "NumNodes", "TimeLimit")]
+    assert kept == ["mine", "abrupt", "2", "00:59:00"], site.log("runs/job", first)
+    assert "color red" in site.log("runs/job", second)
+    assert "lacks" not in site.log("runs/job", first)
+
+
 def test_a_run_knows_its_time_limit_without_a_signal(site: Site, slurm: Slurm) -> None:
     job = site.submit(site.config(STEPS, limit_at=5), "--nodes=1", "--time=1h", "--max-attempts=1")
     assert slurm.wait(job)["ExitCode"] == "75:0", site.log("runs/job", job)

@@ -114,7 +114,8 @@ sys.exit(answer_job_script(sys.argv[1:]))' "$@" |
 """
 
 PRELUDES = {
-    "scontrol": """[ "$2" != hostnames ] || { tr , '\\n' <<<"$3"; exit; }""",
+    "scontrol": """[ "$2" != hostnames ] || { tr , '\\n' <<<"$3"; exit; }
+        [ "$2" != job ] || exec cat "$FAKE/job-record" 2>/dev/null""",
     "apptainer": """[[ " $* " != *" job-script "* ]] ||
         { while [ "$1" != job-script ]; do shift; done; exec "$@"; }""",
 }

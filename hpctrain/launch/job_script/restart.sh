@@ -266,6 +266,8 @@ run_attempt() {
     launcher_pid=''
 
     [ "$launcher_kind" != mpich ] || restore_hydra_code
+    [ ! -s "$reports.aborted" ] || launcher_code=$(<"$reports.aborted")
+    rm -f "$reports.aborted"
     stalled=no
     if rm "$reports.stalled" 2>/dev/null; then
         stalled=yes
@@ -539,9 +541,10 @@ end_leftovers() {
 # ---- Helpers
 
 # Sets the array `packed` to a command that calls the function $1 in a new shell, on any node.
+# Further arguments name the functions that it needs.
 pack_function() {
     local text
-    text=$(declare -p EXIT_CANNOT_WRITE EXIT_SIGNAL && declare -f "$1")
+    text=$(declare -p EXIT_CANNOT_WRITE EXIT_SIGNAL && declare -f "$@")
     packed=(bash -c "$text; $1 \"\$@\"" "$1")
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -24,6 +25,14 @@ _KEPT_SLURM_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
 """The variables that select the SLURM controller and authenticate the user. A new job sets all
 other SLURM variables itself.
 """
+_OPTION_VARIABLES = {
+    "sbatch": "SBATCH_WAIT",
+    "scancel": "SCANCEL_.*",
+    "scontrol": "SCONTROL_.*",
+    "sinfo": "SINFO_.*",
+    "squeue": "SQUEUE_.*",
+}
+"""The variables that would make each command skip jobs, change its answer, or wait for a job."""
 _UNKNOWN_JOB_MESSAGES = ("Invalid job id", "Unknown Job", "has finished")
 """The error messages of SLURM and PBS for a job that is not in the queue."""
 
@@ -40,6 +49,7 @@ def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tupl
         key: value
         for key, value in os.environ.items()
         if key not in (*CHAIN_VARIABLES, "HPCTRAIN_CODE")
+        and not re.fullmatch(_OPTION_VARIABLES.get(argv[0], ""), key)
         and (not key.startswith("SLURM_") or key.startswith(_KEPT_SLURM_VARIABLES))
     }
     try:

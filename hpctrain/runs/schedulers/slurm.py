@@ -15,6 +15,8 @@ from hpctrain.runs.schedulers.commands import check_output, run_command, try_que
 from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
+_SQUEUE = ("squeue", "--noheader", "--all")
+"""Without --all, squeue leaves out the jobs of hidden partitions."""
 _SINFO_FORMAT = "%P|%l|%D|%c|%m|%G"
 """The partition, its time limit, nodes, cores, memory and GPUs."""
 _GPU_GRES_RE = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
@@ -68,17 +70,18 @@ class SlurmScheduler:
         if lines is None:
             return None
         # An array task can have the id of its array, for which squeue lists all tasks; %A is the
-        # task's own id. With several clusters, squeue prints a heading for each.
-        rows = [line.partition(" ") for line in lines if not line.startswith("CLUSTER:")]
+        # task's own id.
+        rows = [line.partition(" ") for line in _drop_cluster_headings(lines)]
         matching = [rest for job, _, rest in rows if not job_id or job == job_id]
         return _explain_pending_reason(matching[-1], cluster) if matching else ""
 
     def get_job_state(self, name: str, cluster: str) -> JobState | None:
         filters = ["--me", f"--name={name}", *_cluster_args(cluster)]
-        states = check_output("squeue", "--noheader", *filters, "--format=%T")
+        output = check_output(*_SQUEUE, *filters, "--format=%T")
+        states = _drop_cluster_headings(output.splitlines())
         if "RUNNING" in states or "COMPLETING" in states:
             return "running"
-        return "waiting" if states.strip() else None
+        return "waiting" if states else None
 
     def list_user_jobs(self) -> list[QueuedJob]:
         lines = _query_squeue("--me", "--format=%A %T %j") or []
@@ -102,8 +105,9 @@ class SlurmScheduler:
         return pending
 
     def get_time_left_s(self, job_id: str) -> float:
-        argv = ("squeue", "--noheader", f"--jobs={job_id}", "--format=%L")
-        stdout = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
+        argv = (*_SQUEUE, f"--jobs={job_id}", "--format=%L")
+        output = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
+        stdout = "\n".join(_drop_cluster_headings(output.splitlines()))
         try:
             return parse_walltime(stdout)
         except ValueError:
@@ -168,7 +172,12 @@ def detect_pmi_plugin(mpi: MpiFamily) -> str | None:
 
 
 def _query_squeue(*args: str) -> list[str] | None:
-    return try_query_scheduler("squeue", "--noheader", *args)
+    return try_query_scheduler(*_SQUEUE, *args)
+
+
+def _drop_cluster_headings(lines: list[str]) -> list[str]:
+    """Return the rows of squeue or sinfo, which name a selected cluster despite --noheader."""
+    return [line.strip() for line in lines if line.strip() and not line.startswith("CLUSTER:")]
 
 
 def _cluster_args(cluster: str) -> list[str]:
@@ -182,10 +191,12 @@ def _explain_pending_reason(queued: str, cluster: str) -> str:
     if reason not in ("PartitionConfig", "PartitionNodeLimit"):
         return queued
     job = f"--jobs={queued.split()[0]}"
-    request = _query_squeue(job, *_cluster_args(cluster), "--format=%D %P")
+    request = _drop_cluster_headings(
+        _query_squeue(job, *_cluster_args(cluster), "--format=%D %P") or []
+    )
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
     filters = [f"--partition={partition}", *_cluster_args(cluster)]
-    counts = try_query_scheduler("sinfo", "--noheader", *filters, "--format=%D")
+    counts = try_query_scheduler("sinfo", "--noheader", "--all", *filters, "--format=%D")
     nodes = sum(int(line) for line in counts or () if line.isdecimal())
     if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued

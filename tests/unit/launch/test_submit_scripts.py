@@ -123,7 +123,8 @@ def test_exit_code_75_submits_the_next_job_of_a_chain(fakes, tmp_path):
     code, _ = fakes.run(render_job_script(CHAIN, SLURM), tmp_path, SLURM_RESTART_COUNT=1)
     assert code == 75
     following = "--export=ALL,HPCTRAIN_ATTEMPT=3,HPCTRAIN_SUCCEEDS=7"
-    assert fakes.recorded_argv("sbatch") == [following, JOB.script]
+    size = ["--nodes=2", "--cpus-per-task=3"]
+    assert fakes.recorded_argv("sbatch") == [*size, following, JOB.script]
     assert (fakes.folder / "sbatch-saw").read_text() == "unset unset\n"
     assert fakes.recorded_argv("scontrol") == []
 
@@ -436,7 +437,7 @@ def test_each_task_of_an_array_has_its_seed_folder_and_id(fakes, tmp_path):
     fakes.run(
         render_job_script(chained, SLURM), tmp_path, SLURM_ARRAY_JOB_ID=5, SLURM_ARRAY_TASK_ID=2
     )
-    assert fakes.recorded_argv("sbatch")[1:] == ["--array=2", JOB.script]
+    assert fakes.recorded_argv("sbatch")[3:] == ["--array=2", JOB.script]
     assert "#SBATCH --array=0-2\n" in render_job_script(job, SLURM)
 
 

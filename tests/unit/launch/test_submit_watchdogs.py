@@ -108,7 +108,7 @@ def test_a_chain_submits_the_next_job_if_its_batch_node_is_lost(fakes, tmp_path)
     fakes.run(render_job_script(replace(CHAIN, spare=1), SLURM), tmp_path, SLURM_RESTART_COUNT=0)
     until(lambda: fakes.recorded_argv("scancel") == ["7"], "the old job's end")
     export = "--export=ALL,HPCTRAIN_ATTEMPT=2,HPCTRAIN_SUCCEEDS=7"
-    assert fakes.recorded_argv("sbatch") == [export, JOB.script]
+    assert fakes.recorded_argv("sbatch") == ["--nodes=2", "--cpus-per-task=3", export, JOB.script]
     assert (fakes.folder / "sbatch-saw").read_text() == "unset unset\n"
 
 
@@ -156,6 +156,33 @@ def test_a_killed_rank_is_reported_to_the_other_ranks(ending, fakes, tmp_path):
     report = f"echo 'srun: error: n2: task 1: {ending}' >&2"
     run_with_log(fakes, PROGRAM, f'mkdir "$HPCTRAIN_REPORTS"\n{report}\nexec /bin/sleep 60')
     assert any(tmp_path.glob("runs/run.job/*/killed")) == (ending == "Killed")
+
+
+ABORT = "error: *** STEP 7.0 ON n1 CANCELLED AT 2027-01-01T00:00:00 DUE TO TASK FAILURE ***"
+
+
+@pytest.mark.parametrize(
+    ("start", "notice", "endings", "launcher_code"),
+    [
+        (WRITE_STATUS, ABORT, ["Exited with exit code 70"], 70),
+        (REPORT_EXIT, ABORT, ["Terminated", "Exited with exit code 3"], 3),
+        (WRITE_STATUS, ABORT, ["Killed", "Exited with exit code 71"], 137),
+        # In the other cases the ranks may be saving, and so end by themselves.
+        (WRITE_STATUS, ABORT, ["Terminated", "Exited with exit code 75"], 0),
+        (WRITE_STATUS, ABORT, [], 0),
+        ("", ABORT, ["Exited with exit code 1"], 0),
+        (WRITE_STATUS, ABORT.replace("7.0", "77.0"), ["Terminated"], 0),
+        (WRITE_STATUS, ABORT.replace("TASK FAILURE", "PREEMPTION"), ["Terminated"], 0),
+    ],
+)
+def test_only_an_aborted_step_is_killed_before_kill_wait(
+    start, notice, endings, launcher_code, fakes
+):
+    lines = [notice, *(f"srun: error: n2: task 1: {ending}" for ending in endings)]
+    report = shlex.quote("\n".join(lines))
+    rest = "exec /bin/sleep 60" if launcher_code else AWAIT_POLLS
+    run_with_log(fakes, PROGRAM, f"trap '' TERM\n{start}\necho {report} >&2\n{rest}")
+    assert f" launcher_code={launcher_code} " in (fakes.folder / "questions").read_text()
 
 
 def test_neither_a_success_nor_an_earlier_failure_starts_the_grace_period(fakes, tmp_path):
