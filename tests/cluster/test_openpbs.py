@@ -92,6 +92,28 @@ def test_a_job_at_its_time_limit_is_continued_with_the_same_losses(
     assert losses(run) == losses(site.folder / "runs/whole")
 
 
+@pytest.mark.parametrize("value", ["a,b c", "it's a\\b,c,d,e,f"])
+def test_a_follow_up_job_keeps_the_options_of_a_manual_qsub(
+    value: str, pbs: OpenPbs, site: Site
+) -> None:
+    (site.folder / "job.py").write_text(
+        "import os, sys\n"
+        "print('got', os.environ['MINE'], 'intact')\n"
+        "sys.exit(0 if 'HPCTRAIN_SUCCEEDS' in os.environ else 75)\n"
+    )
+    pbs.call("qdel", submit(pbs, site, "--nodes=3", "--", "job.py"))  # it only writes the script
+    options = ["-A", "proj42", "-q", "urgent", "-l", "select=1:ncpus=2:mpiprocs=1"]
+    options += ["-V"] if "'" in value else ["-v", "MINE"]  # -v would garble this value
+    pbs.call("env", f"MINE={value}", "qsub", *options, "runs/job.job/job-001.sh", cwd=site.folder)
+    pbs.drain()
+    log = logs(site.folder)
+    jobs = [job for job in pbs.jobs().values() if str(site.folder) in job["Output_Path"]]
+    assert len(jobs) == 3, log
+    assert (jobs[-1]["Account_Name"], jobs[-1]["queue"]) == ("proj42", "urgent"), log
+    assert jobs[-1]["Resource_List"]["select"] == "1:ncpus=2:mpiprocs=1", log
+    assert log.count(f"got {value} intact") == 2, log
+
+
 def test_a_job_that_is_killed_at_its_time_limit_is_continued(pbs: OpenPbs, site: Site) -> None:
     job = submit(pbs, site, site.config(3, 1000), "--time=1m")
     pbs.until(lambda: pbs.jobs()[job]["job_state"] == "F", "the end of the first job", 240)

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 from pbs_fake.request import UNKNOWN_JOB, USAGE, Refused, parse
-from pbs_fake.server import Pbs
+from pbs_fake.server import ROUTES, Pbs
 
 UNAUTHORIZED = 159  # PBSE_PERM, 15007; measured
 FINISHED = 35
@@ -23,6 +23,7 @@ def qsub(pbs: Pbs, argv: list[str]) -> None:
     environment = {name: value for name, value in os.environ.items() if name != "PBS_FAKE"}
     environment["PWD"] = os.getcwd()
     request = parse(script, argv[:-1] if path else argv, environment)
+    request.arguments = argv
     if path and request.name == "STDIN":
         request.name = Path(path).name
     print(pbs.submit(request, script, environment))
@@ -46,7 +47,12 @@ def qstat(pbs: Pbs, argv: list[str]) -> None:
             print(f"Job Id: {name}")
             resources = attributes.pop("Resource_List")
             attributes |= {f"Resource_List.{key}": value for key, value in resources.items()}
-            print(*(f"    {key} = {value}" for key, value in attributes.items()), sep="\n")
+            attributes["Variable_List"] = ",".join(
+                re.sub(r"""[,'"\\]""", r"\\\g<0>", f"{key}={value}")
+                for key, value in attributes["Variable_List"].items()
+            )
+            for key, value in attributes.items():
+                print(*re.findall(r"(?s).{1,79}", f"    {key} = {value}"), sep="\n\t")
     else:
         print("Job id  Name  User  Time Use S Queue\n------  ----  ----  -------- - -----")
         for name, row in shown.items():
@@ -97,13 +103,19 @@ def _state(pbs: Pbs, job: dict) -> str:
 
 def _attributes(pbs: Pbs, job: dict) -> dict:
     request = job["request"]
-    shown = {"Job_Name": request["name"], "job_state": _state(pbs, job), "queue": request["queue"]}
+    shown = {"Job_Name": request["name"], "job_state": _state(pbs, job)}
+    shown["queue"] = ROUTES.get(request["queue"], request["queue"])
+    if request["account"]:
+        shown["Account_Name"] = request["account"]
+    shown["Variable_List"] = {"PBS_O_WORKDIR": job["directory"], **request["variables"]}
+    shown["Submit_arguments"] = " ".join(request["arguments"])
     shown |= {name: job[name] for name in ("comment", "run_count") if job[name]}
     if job["Exit_status"] is not None:
         shown["Exit_status"] = job["Exit_status"]
     limit_s = request["walltime_s"]
     clock = limit_s and f"{limit_s // 3600:02}:{limit_s // 60 % 60:02}:{limit_s % 60:02}"
-    return shown | {"Resource_List": {"walltime": clock} if clock else {}}
+    resources = {"nodect": sum(count for count, _ in request["chunks"]), **request["resources"]}
+    return shown | {"Resource_List": resources | ({"walltime": clock} if clock else {})}
 
 
 def _is_file(argv: list[str]) -> bool:

@@ -49,34 +49,38 @@ class Request:
     indices: list[int] | None = None
     held: bool = False
     place: str = "free"
+    resources: dict[str, str] = field(default_factory=dict)
+    arguments: list[str] = field(default_factory=list)
 
 
 def parse(script: str, arguments: list[str], environment: dict[str, str]) -> Request:
     """Options of a script's directives, then those of the command line, which win."""
     request = Request()
-    parsed: list[tuple[str, str]] = []
-    for argv in [*directives(script), arguments]:
-        parsed += options(argv)
-    letters = [letter for letter, _ in parsed]
-    for letter, value in parsed:
+    given = options(arguments)
+    prefix = dict(given).get("C", environment.get("PBS_DPREFIX", "#PBS"))
+    parsed = [pair for argv in directives(script, prefix) for pair in options(argv)]
+    if "v" in dict(given):  # (source) the lists are not merged
+        parsed = [(letter, value) for letter, value in parsed if letter != "v"]
+    # (source) -V comes last, and so wins over -v
+    for letter, value in sorted(parsed + given, key=lambda pair: pair[0] == "V"):
         _apply(request, letter, value, environment)
     if request.indices is not None and not request.rerunnable:
         raise Refused("qsub: cannot submit non-rerunable Array Job", USAGE)  # (source)
-    if "l" in letters:
-        resources = [value.split("=")[0] for letter, value in parsed if letter == "l"]
+    for source in (parsed, given):
+        resources = [value.split("=")[0] for letter, value in source if letter == "l"]
         if resources.count("select") > 1:
             raise Refused("qsub: Resource already specified: select", BAD_VALUE)
     return request
 
 
-def directives(script: str) -> list[list[str]]:
+def directives(script: str, prefix: str = "#PBS") -> list[list[str]]:
     """Return the arguments of all #PBS lines before the script's first command."""
     parsed = []
     for number, line in enumerate(script.splitlines()):
-        if line.startswith("#PBS"):
-            if not line.startswith("#PBS "):
+        if line.startswith(prefix):
+            if not line.startswith(f"{prefix} "):
                 raise Refused(f"qsub: directive error: {line}", USAGE)
-            parsed.append(shlex.split(line[5:]))
+            parsed.append(shlex.split(line.removeprefix(prefix)))
         elif line.strip() and not line.startswith("#") and number:
             break
     return parsed
@@ -136,7 +140,10 @@ def _apply(request: Request, letter: str, value: str, environment: dict[str, str
         for part in value.split(","):
             name, equals, text = part.partition("=")
             need(re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name))
-            request.variables[name] = text if equals else environment.get(name, "")
+            if not equals and name not in environment:  # (source)
+                raise Refused("qsub: cannot send environment with the job", 1)
+            # (source) a value is escaped twice, which garbles it
+            request.variables[name] = text if equals else environment[name].replace("\\", "\\\\")
     elif letter == "V":
         request.variables.update(environment)
     elif letter == "J":
@@ -145,7 +152,7 @@ def _apply(request: Request, letter: str, value: str, environment: dict[str, str
         _attribute(request, value)
     elif letter == "l":
         _resource(request, value)
-    else:
+    elif letter != "C":
         raise Refused(f"the fake qsub has no option -{letter}; add it", USAGE)
 
 
@@ -178,6 +185,7 @@ def _resource(request: Request, value: str) -> None:
         raise Refused(f"qsub: Unknown resource: {name}", UNKNOWN_RESOURCE)
     if not equals or not text:
         raise Refused(f"qsub: Illegal attribute or resource value: {name}", BAD_VALUE)
+    request.resources[name] = text
     if name == "walltime":
         request.walltime_s = _walltime(text)
     elif name == "select":

@@ -18,6 +18,8 @@ from typing import Any
 from pbs_fake.request import Refused, Request
 
 COMMANDS = ("qsub", "qstat", "qselect", "qdel", "qsig", "qrerun")
+ROUTES = {"prod": "large"}
+"""Routing queues and their destinations, which take no jobs from qsub."""
 WALLTIME_EXCEEDED = -29
 Record = dict[str, Any]
 
@@ -205,13 +207,17 @@ class Pbs:
             "PBS_JOBNAME": request["name"],
             "PBS_NODEFILE": str(work / "nodes"),
             "PBS_O_WORKDIR": job["directory"],
-            "PBS_QUEUE": request["queue"],
+            "PBS_O_QUEUE": request["queue"],
+            "PBS_QUEUE": ROUTES.get(request["queue"], request["queue"]),
+            **({"PBS_ACCOUNT": request["account"]} if request["account"] else {}),
             "TMPDIR": str(work),
             "NCPUS": cores,
             "OMP_NUM_THREADS": request["chunks"][0][1].get("ompthreads", cores),
             **self.settings["variables"],
-            **request["variables"],
         }
+        # (source) PBS's own variables win
+        own = {name: value for name, value in variables.items() if name.startswith("PBS_")}
+        variables |= request["variables"] | own
         if index is not None:
             variables["PBS_ARRAY_INDEX"] = str(index)
         script = self.root / "jobs" / f"{job['number']}.SC"

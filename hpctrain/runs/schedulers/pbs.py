@@ -5,6 +5,7 @@ from __future__ import annotations
 import getpass
 import json
 import math
+import os
 import re
 import shutil
 import time
@@ -37,7 +38,9 @@ class PbsScheduler:
         return None  # PBS has no dry run
 
     def submit(self, script: Path) -> tuple[str, str]:
-        return commands.run_submit_command(("qsub",), script), ""
+        # With this variable, qsub would look for another prefix and ignore the script's directives.
+        prefix = ("-C", "#PBS") if "PBS_DPREFIX" in os.environ else ()
+        return commands.run_submit_command(("qsub", *prefix), script), ""
 
     def diagnose_stuck_job(self, job_id: str, cluster: str) -> str | None:
         """Return advice if PBS marks the job "Can Never Run", else None.
@@ -106,7 +109,7 @@ class PbsScheduler:
         argv = ("qstat", "-f", "-F", "json", job_id)
         stdout = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
         try:
-            job = next(iter(json.loads(stdout)["Jobs"].values()))
+            job = next(iter(_parse_qstat_json(stdout)["Jobs"].values()))
             used = job.get("resources_used", {}).get("walltime", "0")
             left_s = parse_duration_s(job["Resource_List"]["walltime"]) - parse_duration_s(used)
         except (ValueError, KeyError, TypeError, AttributeError, StopIteration):
@@ -143,6 +146,16 @@ def _qselect_args_for_name(name: str) -> tuple[str, ...]:
     return ("-u", getpass.getuser(), "-N", name)
 
 
+def _parse_qstat_json(text: str) -> Any:
+    """Parse the output of `qstat -F json`, which a job's variables can make invalid JSON. Pure.
+
+    OpenPBS does not escape control characters, and does not quote what C takes for a number, such
+    as `.5` or `inf`. Such values are returned as strings.
+    """
+    quoted = re.sub(r'(?m)^(\s*"[^"\n]*": *)([\w.+-]+) *(,?)$', r'\1"\2"\3', text)
+    return json.loads(quoted, strict=False)
+
+
 def _query_job_attributes(job_id: str, *options: str) -> dict[str, dict[str, Any]]:
     """Return a job's qstat attributes by job id; with the option -t, also those of its subjobs.
 
@@ -150,7 +163,7 @@ def _query_job_attributes(job_id: str, *options: str) -> dict[str, dict[str, Any
     """
     try:
         lines = try_query_scheduler("qstat", *options, "-f", "-F", "json", job_id)
-        listed = json.loads("".join(lines or ()))
+        listed = _parse_qstat_json("\n".join(lines or ()))
         return {name: dict(job) for name, job in listed["Jobs"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return {}
@@ -165,7 +178,7 @@ def _max_job_array_size() -> int:
     """
     try:
         _, stdout, _ = run_command("qstat", "-Q", "-f", "-F", "json")
-        listing = json.loads(stdout)
+        listing = _parse_qstat_json(stdout)
         queues = {str(name): dict(queue) for name, queue in listing["Queue"].items()}
     except (ValueError, KeyError, TypeError, AttributeError):
         return 0  # a PBS without JSON

@@ -118,6 +118,89 @@ def test_a_launcher_that_crashes_at_the_end_does_not_break_the_chain(
     assert statuses(pbs) == [75, 75, 75, 75, 0]
 
 
+SELECT = "1:ncpus=2:mpiprocs=1:ompthreads=2:mem=100mb+1:ncpus=2:mpiprocs=1:ompthreads=2:mem=200mb"
+MANUAL = ("-A", "my project", "-q", "prod", "-l", f"select={SELECT}", "-l", "walltime=02:00:00")
+
+
+@pytest.fixture
+def script(pbs, submit) -> Path:
+    """A job script for one node, whose own job has been deleted."""
+    submit()
+    pbs.delete("0")
+    return Path("runs/digits.job/job-001.sh")
+
+
+def break_command(pbs: Pbs, name: str, condition: str, message: str) -> None:
+    """Let one of the server's commands fail within jobs, if a condition of sh holds."""
+    program = pbs.root / "bin" / name
+    check = f'if [ -n "$PBS_JOBID" ] && {condition}; then echo "{message}" >&2; exit 1; fi'
+    program.write_text(program.read_text().replace("\n", f"\n{check}\n", 1))
+
+
+@pytest.mark.parametrize("value", ["a secret,FAKE=1\nand more", 'a "secret" in C:\\it\'s'])
+def test_follow_up_jobs_keep_the_options_of_a_manual_qsub(value, pbs, fakes, script, monkeypatch):
+    variables = {"TOKEN": value, "LONG" * 30: "", "options": "mine", "GROWS": "a"}
+    for name, text in variables.items():
+        monkeypatch.setenv(name, text)
+    setup = "export GROWS=$GROWS:b OF_SETUP=1\nset_command() {"
+    script.write_text(script.read_text().replace("set_command() {", setup, 1))
+    fakes.plan("saves:75", "saves:75", 0)
+    command("qsub", *MANUAL, "-v", ",".join(variables), str(script))
+    pbs.drain()
+    assert statuses(pbs)[1:] == [75, 75, 0]
+    first, *later = (job["request"] for job in pbs.jobs()[1:])
+    for request in later:
+        for key in ("account", "queue", "resources"):
+            assert request[key] == first[key]
+        assert first["variables"].items() <= request["variables"].items()
+        assert not {"OF_SETUP", "FAKE"} & set(request["variables"])
+        assert "secret" not in " ".join(request["arguments"])
+    assert later[-1]["variables"]["HPCTRAIN_ATTEMPT"] == "3"
+    assert int(fakes.arguments(3)[4].removeprefix("--walltime=")) > 3600
+
+
+def test_a_follow_up_job_follows_the_directives_that_qsub_has_not_overridden(pbs, fakes, script):
+    script.write_text(script.read_text().replace("#PBS -j oe", "#PBS -j oe -v MINE=1"))
+    command("qsub", str(script))
+    script.write_text(script.read_text().replace("#PBS -j oe", "#PBS -j oe -q gpu"))
+    fakes.plan("saves:75", 0)
+    pbs.drain()
+    request = pbs.job("2")["request"]
+    assert (request["queue"], request["variables"]["MINE"]) == ("gpu", "1")
+
+
+@pytest.mark.parametrize(
+    ("name", "condition", "queue", "nodes", "lack"),
+    [
+        ("qstat", "true", "prod", 1, "lacks the size"),
+        ("qsub", 'echo "$*" | grep -q "q prod"', "workq", 2, "lacks -q prod, because"),
+        ("qsub", 'echo "$*" | grep -qE "q prod|select"', "workq", 1, f"lacks -l select={SELECT} "),
+        ("qsub", "mkdir ~/once 2>/dev/null", "prod", 2, ""),
+    ],
+    ids=["no answer", "one rejected", "two rejected", "a passing fault"],
+)
+def test_a_follow_up_job_is_submitted_with_what_pbs_allows(
+    name, condition, queue, nodes, lack, pbs, fakes, script
+):
+    break_command(pbs, name, condition, f"{name}: no")
+    fakes.plan("saves:75", 0)
+    command("qsub", *MANUAL[:6], str(script))
+    pbs.drain()
+    request, log = pbs.job("2")["request"], Path(pbs.job("1")["output"]).read_text()
+    assert (request["account"], request["queue"]) == ("my project", queue)
+    assert len(request["chunks"]) == nodes
+    assert lack in log if lack else "lacks" not in log
+
+
+def test_a_users_directive_prefix_does_not_hide_the_directives(pbs, fakes, submit, monkeypatch):
+    monkeypatch.setenv("PBS_DPREFIX", "#MINE")
+    pbs.settings["variables"]["PBS_DPREFIX"] = "#MINE"
+    fakes.plan("saves:75", 0)
+    submit()
+    pbs.drain()
+    assert [job["request"]["name"] for job in pbs.jobs()] == ["digits"] * 2
+
+
 def test_chain_ends_at_max_attempts(pbs, fakes, submit):
     fakes.plan(75, 75, 75)
     submit("--max-attempts", "2")
@@ -231,6 +314,20 @@ def test_an_unreadable_qstat_comment_is_ignored(fakes, monkeypatch):
     for text in ('{"Jobs": {"1.s": {"job_state": "Q"}}}', "", "{}", "qstat: no"):
         (fakes.folder / "qstat-says").write_text(text)
         assert SCHEDULERS["pbs"].diagnose_stuck_job("1.s", "") is None
+
+
+@pytest.mark.parametrize("value", [".5", "inf", "+1", "00", '"\x1b[1m"'])
+def test_a_variable_that_qstat_prints_as_invalid_json_hides_no_job(value, fakes, monkeypatch):
+    monkeypatch.setenv("PATH", f"{fakes.bin}:{system_path()}")
+    monkeypatch.setenv("FAKE", str(fakes.folder))
+    monkeypatch.setattr("hpctrain.runs.schedulers.pbs._COMMENT_DELAY_S", 0.0)
+    fakes.add("qstat")
+    (fakes.folder / "qstat-says").write_text(
+        f'{{"Jobs":{{"1.s":{{"Variable_List":{{\n    "MINE":{value},\n    "LAST":{value}\n}},\n'
+        '"comment":"Can Never Run","Resource_List":{"walltime":"00:01:00"}}}}'
+    )
+    assert SCHEDULERS["pbs"].get_time_left_s("1.s") == 60
+    assert "Can Never Run" in SCHEDULERS["pbs"].diagnose_stuck_job("1.s", "")
 
 
 # What the server itself does, as it was measured on a real one.
