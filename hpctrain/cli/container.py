@@ -101,6 +101,8 @@ def build(
     files = definitions.find_container_build_context(source)
     # The build runs in another folder, so relative paths of the host are made absolute.
     binds = [os.path.join(os.getcwd(), os.path.expanduser(text)) for text in bind or []]
+    unset_variables, inherited_binds = apptainer.limit_inherited_binds(os.environ)
+    binds += [os.path.join(os.getcwd(), text) for text in inherited_binds]
     packages = requirements_build_args(requirements, binds) if requirements else []
     runtime = apptainer.find_container_runtime(program, required=not dry_run)
     if not dry_run:
@@ -115,7 +117,8 @@ def build(
         binds=binds,
         flags=[] if os.geteuid() == 0 else ["--fakeroot"],
     )
-    _print_and_exec_command(argv, apptainer.container_cache_dir_env(runtime), dry_run, files.folder)
+    cache_env = apptainer.container_cache_dir_env(runtime)
+    _print_and_exec_command([*unset_variables, *argv], cache_env, dry_run, files.folder)
 
 
 def _detect_host_mpi() -> MpiFamilyName:
@@ -161,7 +164,8 @@ def run(
     If you pass neither --ranks nor --launcher, the command starts a single process.
     """
     from hpctrain.launch import container as apptainer
-    from hpctrain.launch.container_binds import find_binds
+    from hpctrain.launch import container_binds as mounts
+    from hpctrain.launch.container_image import check_image_exists
     from hpctrain.launch.job_spec import split_command_line
     from hpctrain.launch.mpirun_session_dir import mpirun_session_dir_env
     from hpctrain.launch.site_profile import load_site_profile
@@ -171,11 +175,11 @@ def run(
         raise UsageError("--ranks or --launcher, not both: put the number into --launcher.")
     launcher_argv = split_command_line("--launcher", launcher) if launcher else []
     runtime = apptainer.find_container_runtime(program or (profile.container if profile else None))
-    extra_env = apptainer.container_cache_dir_env(runtime)
     site_env = profile.environment if profile else {}
     environment = {**os.environ, **site_env}
-    if not image.exists():
-        raise UsageError(f"{image}: no such image (hpctrain container build {image} makes one).")
+    extra_env = apptainer.container_cache_dir_env(runtime, environment)
+    check_image_exists(image)
+    apptainer.check_binds(mounts.read_bind_variables(environment))
     if ranks or launcher_argv:
         launcher_argv, family = _resolve_launcher(launcher_argv, ranks, profile, image, runtime)
         _check_mpi_family(launcher_argv[0], family, image, runtime)
@@ -184,7 +188,10 @@ def run(
             launcher_argv += _openmpi_export_flags(launcher_argv[0], site_env)
     site_binds = profile.binds if profile else []
     arguments = arguments or []
-    found_binds, warnings = find_binds(arguments, environment, Path.cwd())
+    found_binds, warnings = mounts.find_binds(arguments, environment, Path.cwd())
+    # Of two binds to one folder the first wins, which must not be an automatic one.
+    taken = set(map(mounts.get_bind_destination, mounts.split_binds(bind or [])))
+    found_binds = [each for each in found_binds if mounts.get_bind_destination(each) not in taken]
     for warning in warnings:
         print_to_stderr(f"warning: {warning}")
     may_share = bool(launcher_argv) and (not profile or profile.sharens)

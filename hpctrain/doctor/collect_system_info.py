@@ -26,7 +26,8 @@ from hpctrain.host.open_files import raise_open_file_limit
 from hpctrain.host.worker_sockets import tmpdir_path_length
 from hpctrain.runs import environment_info as recorded
 from hpctrain.transport import gpu_assignment
-from hpctrain.transport.openmpi_tuning import find_loaded_library
+from hpctrain.transport.library_settings import read_nccl_settings, read_ucx_settings
+from hpctrain.transport.openmpi_tuning import find_loaded_library, read_loaded_mca_param
 
 _TOPOLOGY_ENVS = ("SLURMD_NODENAME", "SLURM_TOPOLOGY_ADDR", "SLURM_TOPOLOGY_ADDR_PATTERN")
 _TRANSPORT_ENVS = (
@@ -117,7 +118,7 @@ def collect_rank_system_info(
         launcher_family=launch.family,
         launcher_size=launch.size,
         topology={name: environment[name] for name in _TOPOLOGY_ENVS if name in environment},
-        settings={name: environment[name] for name in _TRANSPORT_ENVS if name in environment},
+        settings=_read_transport_settings(environment),
         unknown=unknown,
         **values,
     )
@@ -165,6 +166,16 @@ def _collect_package_versions(first_on_node: bool) -> dict[str, str | None]:
         changed = " with changes" if state["dirty"] else ""
         versions["git"] = f"{state['commit'][:12]}{changed}"
     return versions
+
+
+def _read_transport_settings(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings of `_TRANSPORT_ENVS`, from variables and from the libraries' files."""
+    settings = {**environment, **read_nccl_settings(environment), **read_ucx_settings(environment)}
+    for name in _TRANSPORT_ENVS:
+        parameter = name.removeprefix("OMPI_MCA_")
+        if parameter != name and (value := read_loaded_mca_param(parameter, environment)):
+            settings[name] = value
+    return {name: settings[name] for name in _TRANSPORT_ENVS if name in settings}
 
 
 def _collect_gpu_info(environment: Mapping[str, str]) -> GpuInfo:

@@ -14,6 +14,12 @@ from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
 from hpctrain.host.private_tmpdir import make_private_dir
+from hpctrain.launch.container_binds import (
+    BIND_VARIABLES,
+    get_bind_destination,
+    read_bind_variables,
+    split_binds,
+)
 from hpctrain.launch.container_image import LOAD_APPTAINER_HINT, run_command
 
 CONTAINER_RUNTIMES = ("apptainer", "singularity")
@@ -23,6 +29,8 @@ _MIN_BUILDER_VERSIONS = {"apptainer": (1, 3), "singularity": (4, 0)}
 """Older versions have no build arguments, or drop a default such as torch==2.13.0."""
 _INSTALLATION = Path("/opt/venv")
 """The Python environment of an image. Its MPI, in /opt/mpi, may be replaced by the site's."""
+_BUILD_MOUNT_POINTS = ("/mnt", "/media", "/srv")
+"""The empty folders of the base image, on which a build can bind the host's files."""
 
 
 def apptainer_exec_argv(
@@ -48,7 +56,7 @@ def apptainer_exec_argv(
     Raises:
         UsageError: A bind would hide the installation in the image.
     """
-    _check_binds(binds, flags)
+    check_binds(binds, flags)
     argv = [program, "exec"]
     if sharens is None:
         sharens = Path(program).name == "apptainer"
@@ -85,7 +93,7 @@ def apptainer_build_argv(
     Raises:
         UsageError: A bind would hide the installation in the image.
     """
-    _check_binds(binds, flags)
+    check_binds(binds, flags)
     argv = [program, "build"]
     if argument_file:
         argv += ["--build-arg-file", argument_file]
@@ -94,6 +102,20 @@ def apptainer_build_argv(
     for bind in binds:
         argv += ["--bind", bind]
     return [*argv, *flags, image, definition]
+
+
+def limit_inherited_binds(environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
+    """Keep the binds in a site's variables from a build, which cannot create their destinations.
+
+    Returns:
+        A command that goes before the build's and unsets those variables, and the binds among
+        them that a build can use.
+    """
+    names = (*BIND_VARIABLES, "APPTAINER_MOUNT", "SINGULARITY_MOUNT")
+    flags = [flag for name in names if name in environ for flag in ("-u", name)]
+    binds = read_bind_variables(environ)
+    usable = [bind for bind in binds if get_bind_destination(bind) in _BUILD_MOUNT_POINTS]
+    return ["env", *flags] if flags else [], usable
 
 
 def _quote_build_argument(argument: str) -> str:
@@ -105,19 +127,16 @@ def _quote_build_argument(argument: str) -> str:
     return ",".join(f'"{field}"' if re.search('[,"]', field) else field for field in fields)
 
 
-def _check_binds(binds: Sequence[str], flags: Sequence[str]) -> None:
+def check_binds(binds: Sequence[str], flags: Sequence[str] = ()) -> None:
     """Refuse a bind, also one among the runtime's flags, that covers the image's installation."""
     in_flags = re.findall(r"(?:^| )(?:--bind[ =]|-B[ =]?)(\S+)", " ".join(flags))
-    all_binds = [bind for text in (*binds, *in_flags) for bind in text.split(",")]
-    for bind in all_binds:
-        # A bind has the form SRC[:DST[:OPTS]], and DST defaults to SRC.
-        source, _, rest = bind.strip().partition(":")
-        destination = os.path.normpath(rest.partition(":")[0] or source)
+    for bind in split_binds([*binds, *in_flags]):
+        destination = get_bind_destination(bind)
         if any((_INSTALLATION / part).is_relative_to(destination) for part in ("bin", "lib")):
             raise UsageError(
                 f"the bind {bind} would hide {_INSTALLATION}, where the image has hpctrain. In "
-                "--bind and the site profile, name only the subfolders that you need, such as "
-                "/opt/cray"
+                "--bind, the site profile and APPTAINER_BIND or APPTAINER_BINDPATH, name only the "
+                "subfolders that you need, such as /opt/cray"
             )
 
 
@@ -201,7 +220,8 @@ def container_cache_dir_env(
     """
     env = os.environ if environ is None else environ
     name = f"{Path(program).name.upper()}_CACHEDIR"
-    if env.get(name):
+    # Apptainer reads both variables, and is also installed under the name singularity.
+    if env.get("APPTAINER_CACHEDIR") or env.get("SINGULARITY_CACHEDIR"):
         return {}
     temp_root = Path(env.get("TMPDIR") or "/var/tmp")
     try:

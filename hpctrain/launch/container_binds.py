@@ -21,6 +21,14 @@ from hpctrain.launch.download_dirs import existing_download_dirs
 DEFAULT_BINDS = ("/tmp", "/var/tmp", "/proc", "/sys")
 """Folders that Apptainer bind-mounts by default, in addition to the home folder and /dev."""
 
+BIND_VARIABLES = (
+    "APPTAINER_BIND",
+    "APPTAINER_BINDPATH",
+    "SINGULARITY_BIND",
+    "SINGULARITY_BINDPATH",
+)
+"""The variables from which Apptainer and Singularity take binds, in addition to --bind."""
+
 _SYSTEM_FOLDER = re.compile(
     r"""
     # Sites keep data below these, as in /usr/workspace, so their other subfolders can be bound.
@@ -32,6 +40,22 @@ _SYSTEM_FOLDER = re.compile(
     """,
     re.VERBOSE,
 )
+
+
+def read_bind_variables(environ: Mapping[str, str]) -> list[str]:
+    """Return the binds that a user or a site has set in variables, each SRC[:DST[:OPTS]]."""
+    return split_binds([environ.get(name, "") for name in BIND_VARIABLES])
+
+
+def split_binds(lists: Sequence[str]) -> list[str]:
+    """Return the single binds in comma-separated lists of them."""
+    return [bind.strip() for text in lists for bind in text.split(",") if bind.strip()]
+
+
+def get_bind_destination(bind: str) -> str:
+    """Return DST of a bind SRC[:DST[:OPTS]], which defaults to SRC."""
+    source, _, rest = bind.partition(":")
+    return os.path.normpath(rest.partition(":")[0] or source)
 
 
 def find_binds(
@@ -49,7 +73,7 @@ def find_binds(
         work_dir: The command's working directory.
 
     Returns:
-        The folders, which all exist, and a warning for each system folder that is left out.
+        The binds, and a warning for each system folder that is left out.
     """
     names = [str(work_dir), environ.get("HPCTRAIN_DATA", ""), environ.get("TMPDIR", "")]
     names.append(environ.get("HPCTRAIN_CACHES", ""))  # it is created if it does not exist yet
@@ -79,7 +103,10 @@ def find_binds(
             )
         elif not any(folder.is_relative_to(other) for other in (*visible, *binds)):
             binds.append(str(folder))
-    return binds, warnings
+    # Of two binds to one folder the first wins, and those in variables come last. The site's bind
+    # is repeated rather than left out, since its variable may not reach a job or another node.
+    of_site = {get_bind_destination(bind): bind for bind in read_bind_variables(environ)}
+    return [of_site.get(folder, folder) for folder in binds], warnings
 
 
 def _nearest_folder(path: str) -> Path:

@@ -6,6 +6,7 @@ The definition files under containers/ write these labels. Nothing here loads MP
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -91,6 +92,22 @@ def run_command(
     raise BackendError(f"{command[0]} {reason}: {remedy}.")
 
 
+def check_image_exists(image: Path) -> None:
+    """Raise a UsageError unless the image is a file or a sandbox folder."""
+    if image.exists():
+        return
+    if re.match(r"[a-z-]+:/", str(image)):
+        uri = str(image).replace(":/", "://", 1)  # a Path drops the second slash
+        raise UsageError(
+            f"{uri} is a URI, but this command needs a SIF file or a sandbox folder. Download the "
+            f"image first: apptainer pull OUT.sif {uri}"
+        )
+    raise UsageError(
+        f"{image}: no such image. Build one (hpctrain container build {image}), or give the path "
+        "of an existing SIF file or sandbox folder."
+    )
+
+
 def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]:
     """Read the labels of a container image. It runs `apptainer inspect`.
 
@@ -102,11 +119,7 @@ def read_image_labels(image: Path, program: str = "apptainer") -> dict[str, str]
         UsageError: there is no such image.
         BackendError: the program is missing, or it cannot read the image.
     """
-    if not image.exists():
-        raise UsageError(
-            f"{image}: no such image. Build one (hpctrain container build OUT.sif), or give the "
-            "path of an existing SIF file."
-        )
+    check_image_exists(image)
     command = apptainer_inspect_argv(image, program)
     result = run_command(command, LOAD_APPTAINER_HINT)
     if result.returncode != 0:

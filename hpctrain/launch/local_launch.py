@@ -9,6 +9,7 @@ from pathlib import Path
 
 from hpctrain.errors import BackendError
 from hpctrain.launch.container_image import run_command
+from hpctrain.transport.openmpi_tuning import find_mca_param_files, read_mca_param
 
 _OPEN_MPI_SIGNATURES = ("Open MPI", "OpenRTE", "PRRTE")
 
@@ -30,7 +31,9 @@ def local_mpirun_command(ranks: int) -> tuple[list[str], dict[str, str]]:
     version = run_command([mpirun, "--version"], "check the site's MPI module")
     if not any(name in version.stdout + version.stderr for name in _OPEN_MPI_SIGNATURES):
         return [mpirun, "-n", str(ranks)], {}
-    variables = {"OMPI_MCA_mpi_yield_when_idle": "1"}
+    files = find_mca_param_files(os.environ, Path(mpirun).resolve())
+    yields = read_mca_param("mpi_yield_when_idle", os.environ, files)
+    variables = {"OMPI_MCA_mpi_yield_when_idle": yields or "1"}
     if os.getuid() == 0:
         names = ("OMPI_ALLOW_RUN_AS_ROOT", "PRTE_ALLOW_RUN_AS_ROOT")
         variables |= {f"{name}{suffix}": "1" for name in names for suffix in ("", "_CONFIRM")}

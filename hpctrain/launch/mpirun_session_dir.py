@@ -32,7 +32,7 @@ def mpirun_session_dir_env(launcher: Sequence[str], environ: Mapping[str, str]) 
     mpirun = next((shutil.which(arg) for arg in launcher if Path(arg).name in _MPIRUN_NAMES), None)
     if mpirun is None:
         return {}
-    files = find_mca_param_files(environ, Path(mpirun))
+    files = find_mca_param_files(environ, Path(mpirun).resolve())
     try:
         texts = [*environ, *launcher, *(file.read_text(errors="replace") for file in files)]
         if any(re.search(r"^[^#\n]*(tmpdir_base|--tmpdir)", text, re.MULTILINE) for text in texts):

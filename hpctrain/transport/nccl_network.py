@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from hpctrain.transport.library_settings import read_nccl_settings
+
 TCP = "TCP"
 TCP_HINT = (
     "where the nodes have a faster network, load the site's plugin for it (such as aws-ofi-nccl or "
@@ -40,10 +42,10 @@ def describe_internode_network(n_nodes: int) -> str:
 def detect_network_from_nccl_log() -> Iterator[None]:
     """Detect NCCL's network from the log of its first collective, made inside this block.
 
-    If the user has enabled NCCL's log (NCCL_DEBUG), it is left alone and nothing is detected.
+    If a variable or a file configures NCCL's log (NCCL_DEBUG), nothing is changed or detected.
     """
     global _network
-    if any(name.startswith("NCCL_DEBUG") for name in os.environ):
+    if any(name.startswith("NCCL_DEBUG") for name in read_nccl_settings(os.environ)):
         yield
         return
     # NCCL keeps its log open, and NFS cannot delete a folder that holds an open file.

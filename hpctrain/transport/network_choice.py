@@ -19,6 +19,7 @@ from hpctrain.host.interfaces import (
     has_useless_host_name,
     list_interfaces,
 )
+from hpctrain.transport.library_settings import read_ucx_settings
 from hpctrain.transport.openmpi_tuning import has_fast_fabric, read_mca_param
 
 NETWORK_ENV = "HPCTRAIN_NETWORK"
@@ -76,7 +77,7 @@ def export_selected_network(conf_files: Sequence[Path]) -> None:
         return
     if not any(_read_open_mpi_lists(conf_files)):
         os.environ[_OPEN_MPI_ENV] = ",".join(interface.name for interface in selected)
-    ucx_devices = os.environ.get(_UCX_ENV)
+    ucx_devices = read_ucx_settings(os.environ).get(_UCX_ENV)
     # An RDMA port, such as mlx5_0:1, is no choice of an interface for TCP.
     names_interface = ucx_devices and not all(":" in each for each in ucx_devices.split(","))
     if names_interface or any(name in os.environ for name in (*_TCP_ONLY_ENVS, *_OTHER_MPICH_ENVS)):
@@ -121,7 +122,8 @@ def find_mpi_interfaces(
 ) -> list[Interface]:
     """Return the interfaces among which MPI chooses for TCP. Open MPI uses all of them."""
     if not is_open_mpi:
-        listed = [name for env in _MPICH_ENVS for name in os.environ.get(env, "").split(",")]
+        settings = os.environ | read_ucx_settings(os.environ)
+        listed = [name for env in _MPICH_ENVS for name in settings.get(env, "").split(",")]
         return [each for each in interfaces if each.matches(listed)] or list(interfaces)
     included, excluded = _read_open_mpi_lists(conf_files)
     if included:
@@ -135,7 +137,8 @@ def find_mpi_interfaces(
 def find_named_interfaces(interfaces: Sequence[Interface], conf_files: Sequence[Path]) -> list[str]:
     """Return the names of the interfaces that any library has been told to use."""
     included, _ = _read_open_mpi_lists(conf_files)
-    values = [os.environ.get(env, "") for env in (NETWORK_ENV, _GLOO_ENV, *_MPICH_ENVS)]
+    settings = os.environ | read_ucx_settings(os.environ)
+    values = [settings.get(env, "") for env in (NETWORK_ENV, _GLOO_ENV, *_MPICH_ENVS)]
     listed = ",".join([included, *values]).split(",")
     return [interface.name for interface in interfaces if interface.matches(listed)]
 
@@ -163,10 +166,10 @@ def describe_network(used: Sequence[Interface]) -> str:
 
 def _may_ucx_use_fabric() -> bool:
     """Return True if UCX may use RDMA, which a list of interfaces would take away from it."""
-    # Open MPI's variables do not rule out the fabric for UCX under MPICH or NCCL.
-    if not has_fast_fabric({}):
+    # Open MPI's settings do not rule out the fabric for UCX under MPICH or NCCL.
+    if not has_fast_fabric({"OMPI_MCA_pml": "ucx"}):
         return False
-    listed = os.environ.get("UCX_TLS", "all")
+    listed = read_ucx_settings(os.environ).get("UCX_TLS", "all")
     transports = set(listed.removeprefix("^").split(","))
     if listed.startswith("^"):
         return "ib" not in transports
@@ -175,10 +178,11 @@ def _may_ucx_use_fabric() -> bool:
 
 def _export_ucx_devices(selected: Sequence[Interface]) -> None:
     """Restrict UCX to these interfaces, without the bridges that its own setting forbids."""
-    if any(interface.is_bridge for interface in selected):
+    bridge_setting = read_ucx_settings(os.environ).get(_UCX_BRIDGE_ENV, "")
+    if not bridge_setting and any(interface.is_bridge for interface in selected):
         # Since 1.16, UCX skips bridges by default, and MPI_Init fails if no device is left.
-        os.environ.setdefault(_UCX_BRIDGE_ENV, "y")
-    allows_bridges = os.environ.get(_UCX_BRIDGE_ENV, "").lower() in ("y", "yes", "on", "1")
+        bridge_setting = os.environ[_UCX_BRIDGE_ENV] = "y"
+    allows_bridges = bridge_setting.lower() in ("y", "yes", "on", "1")
     if names := [each.name for each in selected if allows_bridges or not each.is_bridge]:
         os.environ[_UCX_ENV] = ",".join(names)
 

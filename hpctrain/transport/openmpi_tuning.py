@@ -38,6 +38,7 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from glob import glob
 from pathlib import Path
 
 from hpctrain.errors import BackendError, UsageError
@@ -54,7 +55,10 @@ EAGER_BYTES = 2 << 20
 """The largest message that is sent over TCP without a handshake."""
 _HEADER_BYTES = 4096
 """Room for Open MPI's header, which counts toward its eager limit."""
-_HCOLL_ENV = "OMPI_MCA_coll_hcoll_enable"
+_HCOLL_PARAM = "coll_hcoll_enable"
+_SYSTEM_FILE = "openmpi-mca-params.conf"
+_OVERRIDE_FILE = "openmpi-mca-params-override.conf"
+"""The one parameter file that wins over the environment."""
 RING_DESCRIPTION = f"ring from {RING_FROM_BYTES >> 20} MiB on"
 _OPEN_MPI_4_LAUNCH_ENV = "OMPI_MCA_orte_launch"
 """Variable that Open MPI 4's mpirun sets. SLURM's pmix sets others with the same prefix."""
@@ -218,25 +222,25 @@ def _describe_site_collectives(environ: Mapping[str, str], conf_files: Sequence[
     if names:
         return ", ".join(f"{name}={environ[name]}" for name in names)
     for path in conf_files:
-        line = _find_mca_param_line(r"coll(_\w+)?", path)
-        if line:
-            return f"{line} in {path}"
+        for name, value in _read_mca_file(path).items():
+            if re.fullmatch(r"coll(_\w+)?", name):
+                return f"{name} = {value} in {path}"
     return ""
 
 
 def has_fast_fabric(environ: Mapping[str, str], devices: Path = Path("/sys/class")) -> bool:
     """Return True if MPI can use InfiniBand, RoCE, Omni-Path or Slingshot on this node.
 
-    Ports that are down do not count, and neither does a fabric that the environment rules out.
+    Ports that are down do not count, and neither does a fabric that Open MPI's settings rule out.
 
     Args:
         environ: The environment in which MPI is initialized.
         devices: The folder that lists this node's adapters.
     """
     # The messaging layer ob1 uses only the transports in `btl`. "^" stands for all of them.
-    transports = set(environ.get("OMPI_MCA_btl", "^").split(","))
+    transports = set((read_loaded_mca_param("btl", environ) or "^").split(","))
     only_memory_and_tcp = transports <= {"self", "sm", "vader", "tcp"}
-    if environ.get("OMPI_MCA_pml") == "ob1" and only_memory_and_tcp:
+    if read_loaded_mca_param("pml", environ) == "ob1" and only_memory_and_tcp:
         return False
 
     # Linux lists RoCE and Omni-Path adapters under "infiniband" too.
@@ -290,31 +294,53 @@ def set_mca_params_in_env(tuning: OpenMpiTuning) -> Iterator[None]:
 
 
 def find_mca_param_files(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
-    """Return the paths of the Open MPI parameter files (mca-params.conf) that exist.
+    """Return the parameter files that Open MPI and its launcher read, the one that wins first.
 
     Args:
-        environ: Provides HOME, OPAL_PREFIX and the variables that name further files.
+        environ: Provides HOME, and the variables that move an installation or name further files.
         library_path: The path of the loaded libmpi, or of mpirun.
     """
+
+    def named_by(*variables: str) -> list[Path]:
+        listed = ",".join(environ.get(variable, "") for variable in variables)
+        return [Path(part) for part in re.split("[,:]", listed) if part]
+
     home = Path(environ.get("HOME", "/root"))
-    paths = [home / name / "mca-params.conf" for name in (".openmpi", ".prte")]
+    folders = _find_system_folders(environ, library_path)
+    paths = [folder / _OVERRIDE_FILE for folder in folders]
+    paths += named_by("OMPI_MCA_mca_base_override_param_file")
+    # mpirun passes the files of --tune and -am in these variables.
+    paths += named_by("OMPI_MCA_mca_base_envar_file_prefix", "OMPI_MCA_mca_base_param_file_prefix")
 
-    prefixes = []
-    if "OPAL_PREFIX" in environ:
-        prefixes.append(Path(environ["OPAL_PREFIX"]))
-    if library_path is not None:
-        # Installations put the library at different depths below their prefix.
-        prefixes += list(library_path.parents)[1:5]
-    for prefix in prefixes:
-        for name in ("openmpi-mca-params", "openmpi-mca-params-override", "prte-mca-params"):
-            paths += [prefix / "etc" / subdir / f"{name}.conf" for subdir in ("", "openmpi")]
+    defaults = [home / ".openmpi/mca-params.conf", *(folder / _SYSTEM_FILE for folder in folders)]
+    paths += named_by("OMPI_MCA_mca_base_param_files", "OMPI_MCA_mca_param_files") or defaults
 
-    for name in ("base_param_files", "param_files", "base_override_param_file"):
-        listed = environ.get(f"OMPI_MCA_mca_{name}", "")
-        paths += [Path(part) for part in re.split("[,:]", listed) if part]
+    # PRRTE is the launcher of Open MPI 5.
+    paths += [*named_by("PRTE_MCA_mca_base_param_files"), home / ".prte/mca-params.conf"]
+    paths += [folder / "prte-mca-params.conf" for folder in named_by("PRTE_SYSCONFDIR") + folders]
 
     distinct_paths = dict.fromkeys(paths)
-    return [path for path in distinct_paths if path.is_file()]
+    return [path for path in distinct_paths if os.path.isfile(path)]
+
+
+def _find_system_folders(environ: Mapping[str, str], library_path: Path | None) -> list[Path]:
+    """Return the folders that may hold the parameter files of an installation of Open MPI."""
+
+    def list_below(prefix: Path) -> list[Path]:
+        # Debian has /etc/openmpi, Red Hat has /etc/openmpi-x86_64, and PRRTE may be packaged apart.
+        patterns = ("etc", "etc/openmpi*", "etc/prte", "etc/prrte")
+        return [Path(prefix, n) for each in patterns for n in sorted(glob(each, root_dir=prefix))]
+
+    if named_folder := environ.get("OPAL_SYSCONFDIR"):
+        return [Path(named_folder)]
+    folders = list_below(Path(environ["OPAL_PREFIX"])) if "OPAL_PREFIX" in environ else []
+    # Installations put the library at different depths below their prefix.
+    for prefix in list(library_path.parents)[1:6] if library_path else []:
+        nearest = list_below(prefix)
+        folders += nearest
+        if any(os.path.isfile(folder / _SYSTEM_FILE) for folder in nearest):
+            break  # the files further up belong to another installation
+    return folders
 
 
 def find_likely_mca_param_files() -> list[Path]:
@@ -327,10 +353,19 @@ def find_likely_mca_param_files() -> list[Path]:
 
 
 def read_mca_param(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> str:
-    """Return the value that the environment or else a file gives an MCA parameter, or ""."""
-    lines = filter(None, (_find_mca_param_line(parameter, path) for path in conf_files))
-    in_file = next(lines, "").partition("=")[2].strip(' "')
-    return environ.get(f"OMPI_MCA_{parameter}") or in_file
+    """Return the value that the environment or the files give an MCA parameter, or ""."""
+    overrides = [_read_mca_file(path) for path in conf_files if path.name == _OVERRIDE_FILE]
+    variable = f"OMPI_MCA_{parameter}"
+    in_environ = {parameter: environ[variable]} if variable in environ else {}
+    sources = [*overrides, in_environ, *map(_read_mca_file, conf_files)]
+    return next((source[parameter] for source in sources if parameter in source), "")
+
+
+def read_loaded_mca_param(parameter: str, environ: Mapping[str, str]) -> str:
+    """Return an MCA parameter like `read_mca_param`, with the files of this process's Open MPI."""
+    is_open_mpi = find_loaded_library("libopen-pal") is not None  # MPICH reads no such file
+    files = find_mca_param_files(environ, find_loaded_library("libmpi")) if is_open_mpi else []
+    return read_mca_param(parameter, environ, files)
 
 
 def find_loaded_library(name: str = "libmpi") -> Path | None:
@@ -353,9 +388,12 @@ def describe_mpi_allreduce(tuning: OpenMpiTuning, environ: Mapping[str, str]) ->
     NVIDIA's builds of Open MPI have a component for all-reduces of its own, which goes before those
     that are tuned here.
     """
-    if find_loaded_library("libhcoll") is None or environ.get(_HCOLL_ENV) == "0":
+    if find_loaded_library("libhcoll") is None:
         return tuning.description
-    return f"hcoll, of NVIDIA's HPC-X ({_HCOLL_ENV}=0 leaves the sums to Open MPI's own ring)"
+    if read_loaded_mca_param(_HCOLL_PARAM, environ) in ("0", "false"):
+        return tuning.description
+    remedy = f"OMPI_MCA_{_HCOLL_PARAM}=0 leaves the sums to Open MPI's own ring"
+    return f"hcoll, of NVIDIA's HPC-X ({remedy})"
 
 
 def private_shm_dir(parent: Path = Path("/dev/shm")) -> Path | None:
@@ -403,7 +441,8 @@ def _shm_dir_params(
     variables = {}
     for component in (transport, "osc_sm", "osc_rdma"):
         parameter = f"{component}_backing_directory"
-        if not _is_param_set(parameter, environ, conf_files):
+        either_name = parameter.replace("btl_sm", "btl_(sm|vader)")  # the old name still works
+        if not _is_param_set(either_name, environ, conf_files):
             variables[f"OMPI_MCA_{parameter}"] = str(memory)
     return variables
 
@@ -452,19 +491,23 @@ def _exclude_bridges_params(
 def _is_param_set(parameter: str, environ: Mapping[str, str], conf_files: Sequence[Path]) -> bool:
     """Return whether the environment or a file sets an MCA parameter that matches a regex."""
     in_environ = any(re.fullmatch(f"OMPI_MCA_{parameter}", name) for name in environ)
-    return in_environ or any(_find_mca_param_line(parameter, path) for path in conf_files)
+    in_files = (name for path in conf_files for name in _read_mca_file(path))
+    return in_environ or any(re.fullmatch(parameter, name) for name in in_files)
 
 
-def _find_mca_param_line(parameter: str, path: Path) -> str:
-    """Return the first line of an Open MPI config file that sets a parameter, or "" if none.
+def _read_mca_file(path: Path) -> dict[str, str]:
+    """Return the parameters that a file sets with `NAME = VALUE` or `--mca NAME VALUE`.
 
-    `parameter` is a regular expression for the parameter's name.
+    As in Open MPI, the last value of a parameter wins, and an unreadable file sets nothing.
     """
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:
-        return ""
-    for line in lines:
-        if re.match(rf"\s*{parameter}\s*=", line):
-            return line.strip()
-    return ""
+        return {}
+    settings = []
+    for line in map(str.strip, lines):
+        if line.startswith("-"):
+            settings += re.findall(r'--?mca\s+(\w+)\s+("[^"]*"|\S+)', line)
+        else:
+            settings += re.findall(r"^(\w+)\s*=\s*(.*)", line)
+    return {name: value.strip('"') for name, value in settings}

@@ -87,8 +87,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "HOROVOD_FUSION_THRESHOLD": "The size of Horovod's tensor fusion buffer. If this variable "
         "is not set, hpctrain sets it to `0`. With any other value, the sums of gradients can "
         "differ between runs.",
-        "NCCL_DEBUG": "NCCL's log level. If you set this variable, hpctrain cannot detect and "
-        "report which network NCCL uses between nodes.",
+        "NCCL_DEBUG": "NCCL's log level. If you set it, here or in one of NCCL's files, "
+        "hpctrain cannot detect and report which network NCCL uses between nodes.",
         "SLURM_JOB_END_TIME": "The end of the job as a Unix time, which SLURM sets. hpctrain "
         "writes a checkpoint and exits before this time.",
     },

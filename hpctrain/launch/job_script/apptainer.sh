@@ -30,15 +30,35 @@ prepare_container() {
         if [ "${sharens-}" != no ] && "${test_run[@]}" &>/dev/null; then
             apptainer+=(--sharens)
         fi
-    elif [ -f "$image" ]; then
-        local folder
-        folder=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
-        say "it may be preempted, so each node unpacks $image in $folder"
-        pack_function run_unpacked
-        apptainer=("${packed[@]}" "$folder" "$image" "${apptainer[@]}")
-        image=$folder/image
+    else
+        if [[ -f $image || $image = *://* ]]; then  # a sandbox is unpacked already
+            local folder
+            folder=$(mktemp -ut hpctrain-image.XXXXXXXXXX)
+            say "it may be preempted, so each node unpacks $image in $folder"
+            pack_function run_unpacked
+            apptainer=("${packed[@]}" "$folder" "$image" "${apptainer[@]}")
+            image=$folder/image
+        fi
+        pack_function run_without_single_copy
+        apptainer=("${packed[@]}" "${apptainer[@]}")
     fi
     train=("${apptainer[@]}" "${options[@]}" "$image" "${train[@]}")
+}
+
+# On a node: runs a rank without single-copy transfers (CMA), which fail between user namespaces.
+run_without_single_copy() {
+    # Sets $1 to $2, unless a variable or a configuration file that the container sees sets it.
+    export_default() {
+        [ -z "${!1-}" ] || return
+        grep -qsE "^\s*${1#OMPI_MCA_}\s*=" {~,"${UCX_CONFIG_DIR:-.}",.}/ucx.conf \
+            ~/.openmpi/mca-params.conf || export "$1=$2"
+    }
+    export_default UCX_TLS ^cma
+    export_default UCX_POSIX_USE_PROC_LINK n
+    export_default FI_SHM_DISABLE_CMA 1
+    export_default OMPI_MCA_btl_vader_single_copy_mechanism none
+    export_default MPIR_CVAR_CH4_CMA_ENABLE 0
+    exec "$@"
 }
 
 # On a node: unpacks the image $2 in the folder $1, and runs the other arguments as a rank.
@@ -58,16 +78,12 @@ run_unpacked() {
         find "${folder%/*}" -maxdepth 1 -name "hpctrain-image.*" -type d -uid "$UID" -mmin +10 \
             -exec flock --nonblock {}/users rm -rf {} ";"
         local +x build=("$1" --silent build --notest --fix-perms --sandbox "$folder/image" "$image")
-        if [ ! -e "$folder/image" ] && ! env {APPTAINER,SINGULARITY}_TMPDIR="$folder" "${build[@]}"
-        then
+        if [[ ! -e $folder/image && ! -L $folder/image ]] &&
+            ! env {APPTAINER,SINGULARITY}_TMPDIR="$folder" "${build[@]}"; then
             echo "$HOSTNAME: cannot unpack $image in $folder: no checkpoint on preemption" >&2
-            rm -rf "$folder/image" && ln -s "$(realpath "$image")" "$folder/image"
+            rm -rf "$folder/image" && ln -s "$(realpath -m "$image")" "$folder/image"
         fi
     } 8>"$folder/lock"
-
-    # Ranks in separate user namespaces cannot use single-copy transfers (CMA).
-    export UCX_TLS=${UCX_TLS:-^cma} UCX_POSIX_USE_PROC_LINK=n FI_SHM_DISABLE_CMA=1
-    export OMPI_MCA_btl_vader_single_copy_mechanism=none MPIR_CVAR_CH4_CMA_ENABLE=0
 
     # Subtract the time of the unpacking from hpctrain's --walltime, which precedes any `--`.
     local +x word rank_command=() elapsed_s=$SECONDS
@@ -76,6 +92,8 @@ run_unpacked() {
         if [[ -n $elapsed_s && $word = --walltime=* ]]; then
             word=--walltime=$((${word#*=} - elapsed_s))
         fi
+        # If a URI could not be unpacked, the link to it leads nowhere.
+        [[ $word != "$folder/image" || -e $word ]] || word=$image
         rank_command+=("$word")
     done
     "${rank_command[@]}" 9>&-

@@ -43,11 +43,10 @@ build_mpirun() {
 
 # Sets the arrays `mpi_env` and `block_term`, which go before mpirun. $1 as for prepare_mpirun.
 prepare_open_mpi() {
-    local mpirun
-    mpirun=$(command -v "${launcher[0]}")
-    mca_files=("${mpirun%/*/*}"/etc/{,openmpi/}*mca-params*.conf /etc/openmpi/*mca-params*.conf)
-    mca_files+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
+    find_mca_files
     mpi_env=(env)
+    # forward_variables replaces this list.
+    [ -z "${OMPI_MCA_mca_base_env_list+set}" ] || mpi_env+=(-u OMPI_MCA_mca_base_env_list)
     choose_sigterm_blocker
     is_configured 'tmpdir_base|launch.agent|--tmpdir' || make_session_directories
     if ! is_configured launch.agent; then
@@ -57,9 +56,34 @@ prepare_open_mpi() {
     [ "$1" != yes ] || protect_remote_shell
 }
 
+# Sets the array `mca_files` to the parameter files that mpirun may read, the one that wins last.
+find_mca_files() {
+    local prefix folder folders=() named
+    prefix=$(realpath "$(command -v "${launcher[0]}")")
+    # The installation's files are the nearest ones above mpirun. Red Hat has /etc/openmpi-x86_64.
+    while [[ $prefix = */* ]]; do
+        prefix=${prefix%/*}
+        folders=("$prefix"/etc/{.,openmpi*,prte,prrte} "${folders[@]}")
+        [ ! -f "$prefix/etc/openmpi-mca-params.conf" ] || break
+    done
+    folders+=(${OPAL_PREFIX:+"$OPAL_PREFIX/etc"} ${OPAL_SYSCONFDIR:+"$OPAL_SYSCONFDIR"})
+    folders+=(${PRTE_SYSCONFDIR:+"$PRTE_SYSCONFDIR"})
+    mca_files=()
+    for folder in "${folders[@]}"; do
+        mca_files+=("$folder"/{openmpi,prte}-mca-params.conf)
+    done
+    mca_files+=(~/.openmpi/mca-params.conf ~/.prte/mca-params.conf)
+
+    # In these lists, the first file wins.
+    named=${OMPI_MCA_mca_base_envar_file_prefix-},${OMPI_MCA_mca_base_param_files-}
+    named+=,${OMPI_MCA_mca_param_files-},${PRTE_MCA_mca_base_param_files-}
+    mapfile -t -O "${#mca_files[@]}" mca_files < <(tr ,: '\n' <<<"$named" | tac)
+    mca_files+=("${folders[@]/%//openmpi-mca-params-override.conf}")
+}
+
 # Succeeds if the environment, a flag or an MCA file sets a parameter that matches $1.
 is_configured() {
-    { env && echo "${launcher[@]}" && cat "${mca_files[@]}"; } 2>/dev/null | grep -qE "^[^#]*($1)"
+    { env && echo "${launcher[@]}" && grep -hs "" "${mca_files[@]}"; } | grep -qE "^[^#]*($1)"
 }
 
 # Sets `block_term`, which starts mpirun with SIGTERM blocked, and `agent`, the same for its daemons.
@@ -119,10 +143,16 @@ protect_remote_shell() {
         say "env lacks --block-signal: over ssh, no checkpoint on preemption"
         return
     fi
-    local configured
-    configured=$({ cat "${mca_files[@]}"; env; } 2>/dev/null |
-        sed -nE 's/^[A-Za-z_ ]*_(rsh|ssh)_agent *= *"?([^"]*).*/\2/p' | tail -n 1)
-    export OMPI_MCA_plm_rsh_agent="env --block-signal=TERM ${configured:-ssh}"
+    local configured choices choice
+    configured=$({ grep -hs "" "${mca_files[@]}"; env; } 2>/dev/null |
+        sed -nE 's/^[^#=]*(plm|orte)_(rsh|ssh)_agent[ \t=]+"?([^"]*).*/\3/p' | tail -n 1)
+    # Of a list such as "oarsh : ssh", Open MPI takes the first program that exists.
+    IFS=: read -ra choices <<<"${configured:-ssh}"
+    for choice in "${choices[@]}"; do
+        read -r configured <<<"$choice"
+        ! command -v "${configured%% *}" >/dev/null || break
+    done
+    export OMPI_MCA_plm_rsh_agent="env --block-signal=TERM $configured"
     export PRTE_MCA_plm_ssh_agent=$OMPI_MCA_plm_rsh_agent
 }
 
@@ -136,6 +166,10 @@ forward_variables() {
         # mpirun warns of a variable that is not set.
         [ -z "${!name+set}" ] || launch+=(-x "$name")
     done
+    # Open MPI 4 refuses -x beside a site's own list of variables, so that list becomes flags too.
+    while IFS= read -rd "${OMPI_MCA_mca_base_env_list_delimiter:-;}" name; do
+        [ -z "$name" ] || launch+=(-x "$name")
+    done <<<"${OMPI_MCA_mca_base_env_list-}${OMPI_MCA_mca_base_env_list_delimiter:-;}"
 }
 
 # Sets the array `setup_exports` to the variables that the job script's setup has added.

@@ -206,8 +206,9 @@ def _render_environment(job: BatchJob, site: Site, scheduler: SchedulerLines) ->
     exports = [f"{name}={value}" for name, value in defaults.items() if value and name not in given]
     if exports:
         lines.append(f"export {' '.join(exports)}")
-    if find_launcher_kind(site) == "mpich" and site.placement is None:
-        lines.append("export I_MPI_JOB_RESPECT_PROCESS_PLACEMENT=0  # or Intel MPI ignores -ppn")
+    respects = "I_MPI_JOB_RESPECT_PROCESS_PLACEMENT"
+    if find_launcher_kind(site) == "mpich" and site.placement is None and respects not in given:
+        lines.append(f"export {respects}=0  # or Intel MPI ignores -ppn")
     return [*lines, *scheduler.after_setup]
 
 

@@ -18,17 +18,18 @@ from hpctrain.errors import BackendError
 from hpctrain.transport.communicator_base import CommunicatorBase, time_communication
 from hpctrain.transport.mpi.load_library import MPI
 from hpctrain.transport.mpi.resource_cleanup import register_for_cleanup
+from hpctrain.transport.openmpi_tuning import read_loaded_mca_param
 from hpctrain.units import format_memory
 
 _SHM = Path("/dev/shm")
-_OPEN_MPI_FOLDER = "OMPI_MCA_osc_sm_backing_directory"
+_OPEN_MPI_FOLDER = "osc_sm_backing_directory"
 _SPARE_BYTES = 1 << 20
 _PAGE_BYTES = 1 << 16
 
 
 def shared_memory_dirs() -> list[Path]:
     """Return the directories in which the MPI library may create shared memory. Local."""
-    configured = os.environ.get(_OPEN_MPI_FOLDER)
+    configured = read_loaded_mca_param(_OPEN_MPI_FOLDER, os.environ)
     return [_SHM, Path(configured)] if configured else [_SHM]
 
 

@@ -495,3 +495,45 @@ def test_build_refuses_an_outdated_container_runtime(tools, monkeypatch, version
 def test_the_build_command_has_the_build_arguments_and_flags():
     argv = apptainer_build_argv("x.def", "x.sif", arguments=["a=b c"], flags=["--fakeroot"])
     assert argv == ["apptainer", "build", "--build-arg", "a=b c", "--fakeroot", "x.sif", "x.def"]
+
+
+# A site's variables
+
+
+@pytest.mark.parametrize("name", container_binds.BIND_VARIABLES)
+def test_a_build_gets_only_the_inherited_binds_that_it_can_mount(name, tools, capsys, monkeypatch):
+    monkeypatch.setenv(name, "/scratch,/opt,/wheels:/mnt:ro")
+    monkeypatch.setenv("APPTAINER_MOUNT", "type=bind,src=/a,dst=/a")
+    assert run_command_line(["container", "build", "--mpi", "mpich", "a.sif", "--dry-run"]) == 0
+    line = " ".join(printed_argv(capsys))
+    assert f" env -u {name} -u APPTAINER_MOUNT apptainer build " in line
+    assert line.count("--bind") == line.count("--bind /wheels:/mnt:ro") == 1
+
+
+@pytest.mark.parametrize("by", ["variable", "option"])
+def test_an_automatic_bind_does_not_replace_a_given_one(by, tools, image, capsys, monkeypatch):
+    apptainer(tools, {})
+    monkeypatch.setattr(container_binds, "DEFAULT_BINDS", ())
+    monkeypatch.setattr(container_binds, "pwd", SimpleNamespace(getpwuid={}.__getitem__))
+    bind = f"{Path.cwd()}:{Path.cwd()}:ro"
+    if by == "variable":
+        monkeypatch.setenv("APPTAINER_BINDPATH", bind)
+    options = ["--bind", bind] if by == "option" else []
+    assert run_command_line(["container", "run", str(image), *options, "--dry-run"]) == 0
+    argv = printed_argv(capsys)
+    assert bind in argv
+    assert str(Path.cwd()) not in argv
+
+
+def test_a_uri_and_a_variable_that_hides_the_installation_are_refused(tools, image, monkeypatch):
+    apptainer(tools, {})
+    with pytest.raises(UsageError, match=r"apptainer pull OUT\.sif oras://example/a"):
+        app(["run", "oras://example/a", "--dry-run"], standalone_mode=False)
+    monkeypatch.setenv("SINGULARITY_BIND", "/scratch,/opt")
+    with pytest.raises(UsageError, match="the bind /opt would hide"):
+        app(["run", str(image), "--dry-run"], standalone_mode=False)
+
+
+def test_the_cache_folder_is_kept_under_the_name_of_either_runtime():
+    assert container_cache_dir_env("apptainer", {"SINGULARITY_CACHEDIR": "/mine"}) == {}
+    assert container_cache_dir_env("singularity", {"APPTAINER_CACHEDIR": "/mine"}) == {}

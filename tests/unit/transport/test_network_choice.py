@@ -82,7 +82,9 @@ def test_a_sites_file_wins_and_a_fabric_is_left_alone(tmp_path, monkeypatch):
 def test_beside_an_rdma_port_tcp_follows_the_choice_and_ucx_keeps_the_fabric(
     variables, ucx_devices, monkeypatch
 ):
-    monkeypatch.setattr(network_choice, "has_fast_fabric", lambda env: "OMPI_MCA_pml" not in env)
+    monkeypatch.setattr(
+        network_choice, "has_fast_fabric", lambda env: env.get("OMPI_MCA_pml") != "ob1"
+    )
     env = export(HPCTRAIN_NETWORK="eth1", **variables)
     assert env["FI_TCP_IFACE"] == env["MPIR_CVAR_NEMESIS_TCP_NETWORK_IFACE"] == "eth1"
     assert env.get(UCX) == ucx_devices

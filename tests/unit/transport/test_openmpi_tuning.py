@@ -185,7 +185,8 @@ def test_configuration_files_are_found(tmp_path: Path) -> None:
         "HOME": str(tmp_path / "home"),
         "OMPI_MCA_mca_base_param_files": f"{tmp_path}/absent.conf,{tmp_path}/more.conf",
     }
-    assert find_mca_param_files(environ, library) == actual
+    assert find_mca_param_files({"HOME": environ["HOME"]}, library) == actual[:2]
+    assert find_mca_param_files(environ, library) == actual[2:], "a list replaces the defaults"
     assert find_mca_param_files({"HOME": str(tmp_path)}, None) == []
 
 
