@@ -25,14 +25,8 @@ _KEPT_SLURM_VARIABLES = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT")
 """The variables that select the SLURM controller and authenticate the user. A new job sets all
 other SLURM variables itself.
 """
-_OPTION_VARIABLES = {
-    "sbatch": "SBATCH_WAIT",
-    "scancel": "SCANCEL_.*",
-    "scontrol": "SCONTROL_.*",
-    "sinfo": "SINFO_.*",
-    "squeue": "SQUEUE_.*",
-}
-"""The variables that would make each command skip jobs, change its answer, or wait for a job."""
+_OPTION_VARIABLE_RE = re.compile("(SCANCEL|SCONTROL|SINFO|SQUEUE)_.*|SBATCH_WAIT")
+"""The variables that would make the command of that name skip jobs, change its answer, or wait."""
 _UNKNOWN_JOB_MESSAGES = ("Invalid job id", "Unknown Job", "has finished")
 """The error messages of SLURM and PBS for a job that is not in the queue."""
 
@@ -49,7 +43,7 @@ def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tupl
         key: value
         for key, value in os.environ.items()
         if key not in (*CHAIN_VARIABLES, "HPCTRAIN_CODE")
-        and not re.fullmatch(_OPTION_VARIABLES.get(argv[0], ""), key)
+        and not (key.startswith(argv[0].upper()) and _OPTION_VARIABLE_RE.fullmatch(key))
         and (not key.startswith("SLURM_") or key.startswith(_KEPT_SLURM_VARIABLES))
     }
     try:

@@ -16,7 +16,7 @@ from hpctrain.units import parse_walltime
 
 _NEVER_STARTS = "waits for ever"
 _SQUEUE = ("squeue", "--noheader", "--all")
-"""Without --all, squeue leaves out the jobs of hidden partitions."""
+"""Without --all, squeue leaves out the jobs of hidden partitions, unless it is given their ids."""
 _SINFO_FORMAT = "%P|%l|%D|%c|%m|%G"
 """The partition, its time limit, nodes, cores, memory and GPUs."""
 _GPU_GRES_RE = r"\bgpu:(?:([A-Za-z0-9][\w.-]*):)?(\d+)"
@@ -105,7 +105,7 @@ class SlurmScheduler:
         return pending
 
     def get_time_left_s(self, job_id: str) -> float:
-        argv = (*_SQUEUE, f"--jobs={job_id}", "--format=%L")
+        argv = ("squeue", "--noheader", f"--jobs={job_id}", "--format=%L")
         output = check_output(*argv, limit_s=commands.TIME_LEFT_TIMEOUT_S)
         stdout = "\n".join(_drop_cluster_headings(output.splitlines()))
         try:

@@ -111,7 +111,9 @@ def test_profile_supplies_defaults_for_gpus_and_arrays(fakes):
     assert "#SBATCH --gpus-per-node=a100:4\n" in text
     text = hpctrain.submit(RUN, **options | {"gpus_per_node": "v100:2"}).script.read_text()
     assert "#SBATCH --gpus-per-node=v100:2\n" in text
-    assert "gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
+    assert (
+        "#SBATCH --gpus-per-node" not in hpctrain.submit(RUN, site="mine.toml").script.read_text()
+    )
     _, job = build_job_from_request(make_submit_request({"site": "mine.toml", "seeds": "1-3"}))
     assert job.job_array_index_range == "0-2%2"
     _, job = build_job_from_request(

@@ -133,7 +133,7 @@ def test_no_variable_reaches_the_queries_of_a_job(fakes, tmp_path):
 def test_python_finds_a_job_in_a_hidden_partition_of_a_named_cluster(fakes, monkeypatch):
     squeue = """#!/bin/bash
         echo "CLUSTER: one"
-        [[ -z $SQUEUE_STATES && $* = *--all* && $* != *gone* ]] || exit 0
+        [[ -z $SQUEUE_STATES && $* =~ --all|--jobs && $* != *gone* ]] || exit 0
         [[ $* = *%L ]] && echo 10:00 || echo RUNNING"""
     fakes.add("squeue", squeue)
     monkeypatch.setenv("PATH", f"{fakes.bin}:{os.environ['PATH']}")
