@@ -48,7 +48,12 @@ def run_command(*argv: str, text: str = "", limit_s: float = _TIMEOUT_S) -> tupl
     }
     try:
         result = subprocess.run(
-            argv, input=text, env=environment, capture_output=True, text=True, timeout=limit_s
+            argv,
+            input=text,
+            env=environment,
+            capture_output=True,
+            errors="replace",  # qstat prints a job's variables, which may have any bytes
+            timeout=limit_s,
         )
     except subprocess.TimeoutExpired:
         raise BackendError(
