@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from operator import attrgetter, methodcaller
+from operator import attrgetter
 from types import FrameType
 from typing import Any
 
@@ -275,8 +275,18 @@ def set_dataloader_worker_info(**fields: Any) -> None:
 
 # torch.distributed
 
-remove_ddp_hooks = methodcaller("_remove_autograd_hooks")
-"""Removes the autograd hooks by which a DistributedDataParallel starts its all-reduces."""
+
+def rebuild_ddp_reducer(ddp: Any) -> None:
+    """Make DDP average the parameters that are trainable now, without a communication hook."""
+    # DDP builds a new reducer when it is unpickled.
+    state = ddp.__getstate__() | {"_comm_hooks": []}
+    ddp._remove_autograd_hooks()
+    ddp.__setstate__(state)
+
+
+def find_ddp_parameters(ddp: Any) -> set[Tensor]:
+    """Return the parameters in DDP's buckets, which were trainable when it was created."""
+    return {p for bucket in ddp.reducer._get_zeros_like_grad_buckets() for p in bucket.parameters()}
 
 
 def active_ddp_module() -> Any:

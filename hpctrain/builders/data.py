@@ -18,9 +18,9 @@ from hpctrain.data.config import (
     Synthetic,
     Text,
 )
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.spec import DataSets
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 
 def load_datasets(config: Source, node: Communicator, seed: int) -> DataSets:
@@ -99,4 +99,4 @@ def inspect_files(config: Source, comm: Communicator) -> Source:
             inspect = partial(inspect_token_shards, config)
         case _:
             return config
-    return config.with_inspection(run_on_local_rank_zero(comm, inspect))
+    return config.with_inspection(run_on_rank_zero(comm, inspect))

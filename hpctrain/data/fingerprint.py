@@ -13,10 +13,10 @@ from typing import Any
 from hpctrain.data import config
 from hpctrain.data.file_hashes import hash_data_files
 from hpctrain.data.sample_summaries import summarize_data
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.spec import DataSets
 from hpctrain.data.value_summary import Summary
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _SUMMARIES = "summaries"
 
@@ -64,7 +64,5 @@ def fingerprint_data(source: config.Source, data: DataSets, comm: Communicator) 
         common = {part: entry for part, entry in first.items() if second.get(part) == entry}
         return json.dumps({_SUMMARIES: common})
     return json.dumps(
-        run_on_local_rank_zero(
-            comm, lambda: hash_data_files(source, data) | {_SUMMARIES: summarize()}
-        )
+        run_on_rank_zero(comm, lambda: hash_data_files(source, data) | {_SUMMARIES: summarize()})
     )

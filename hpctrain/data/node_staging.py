@@ -24,10 +24,10 @@ from hpctrain.data.config import OnDisk
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.file_patterns import base_folder, list_matches
 from hpctrain.data.required_files import find_required_files
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.host.private_tmpdir import make_private_dir
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.units import format_bytes, format_duration
 
 _TMP_PREFIX = ".staging-"
@@ -61,7 +61,7 @@ def stage_data_to_local_disk(source: Any, node: Communicator, log: Callable[[str
         copies = {path: _copy_to_stage_dir(path, folder, log) for path in distinct}
         return {key: str(copies[path]) for key, path in files.items()}
 
-    return source.with_data_file_paths(run_on_local_rank_zero(node, copy_all))
+    return source.with_data_file_paths(run_on_rank_zero(node, copy_all))
 
 
 def _resolve_stage_dir(stage: str) -> Path:

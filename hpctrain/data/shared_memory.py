@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 
-from hpctrain import errors
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import DataError
 from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
+from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.units import format_bytes
 
 
@@ -145,7 +145,7 @@ def load_into_shared_memory(
         shapes = {name: [list(s), np.dtype(d).str] for name, (s, d) in plan.arrays.items()}
         return {"arrays": shapes, "facts": plan.metadata}
 
-    header = run_on_local_rank_zero(node, plan_and_describe)
+    header = run_on_rank_zero(node, plan_and_describe)
     shapes = {name: (tuple(shape), dtype) for name, (shape, dtype) in header["arrays"].items()}
     layout, nbytes = _compute_array_offsets(shapes)
     windows: list[SharedMemoryWindow] = []
@@ -159,7 +159,7 @@ def load_into_shared_memory(
         for name, (start, size, shape, dtype) in layout.items()
     }
     try:
-        metadata = run_on_local_rank_zero(node, lambda: plans[0].fill(arrays))
+        metadata = run_on_rank_zero(node, lambda: plans[0].fill(arrays))
     except Exception:
         # An error is raised on all ranks or on none, so all ranks reach the collective `close`.
         for window in windows:
@@ -172,42 +172,10 @@ def load_into_shared_memory(
     return NodeSharedArrays(arrays, {**header["facts"], **metadata}, windows)
 
 
-def run_on_local_rank_zero(
-    node: Communicator, work: Callable[[], dict[str, Any]]
-) -> dict[str, Any]:
-    """Run `work` on the node's rank 0 and broadcast its result. Collective over the node.
-
-    Raises:
-        HpctrainError: Raised by `work`; it is re-raised on every rank, so that none waits for
-            another. Any other exception is re-raised on rank 0 and reported as text elsewhere.
-    """
-    outcome: dict[str, Any] = {}
-    failure: Exception | None = None
-    if node.rank == 0:
-        try:
-            outcome = {"result": work()}
-        except Exception as error:  # noqa: BLE001 - the other ranks must learn of any failure
-            failure = error
-            outcome = {"error": type(error).__name__, "message": str(error)}
-    outcome = node.broadcast_json(outcome)
-    if failure is not None:
-        raise failure
-    if "error" in outcome:
-        kind = getattr(errors, outcome["error"], None)
-        if isinstance(kind, type) and issubclass(kind, errors.HpctrainError):
-            raise kind(outcome["message"])
-        raise errors.HpctrainError(
-            f"the first rank of this node failed while it loaded the data: "
-            f"{outcome['error']}: {outcome['message']}"
-        )
-    result: dict[str, Any] = outcome["result"]
-    return result
-
-
 def _check_free_memory(nbytes: int) -> None:
     free = available_memory_bytes()
     if free is not None and nbytes > free:
-        raise errors.DataError(
+        raise DataError(
             f"the dataset needs {format_bytes(nbytes)} and this node has {format_bytes(free)} "
             "free: take fewer samples (data.limit_train). If the dataset should be smaller, a "
             "header may be damaged: fetch its files again"

@@ -10,12 +10,12 @@ from typing import Any
 from torch import nn
 
 from hpctrain.data.config import ImageFolder, Images, Source
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.sources.tokenizer import OFFLINE_ADVICE
 from hpctrain.data.spec import Spec
 from hpctrain.errors import DataError, warn_user
 from hpctrain.models.hugging_face import find_hf_models, unwrap_peft
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _HUB_ARGUMENTS = ("cache_dir", "local_files_only", "revision", "subfolder", "token")
 _PROCESSOR_FILES = ("preprocessor_config.json", "processor_config.json")
@@ -47,7 +47,7 @@ def find_image_preprocessing(
         keys.append("side")
     if not keys:
         return {}
-    found = run_on_local_rank_zero(comm, lambda: _inspect(model, args, spec.input_shape[0], keys))
+    found = run_on_rank_zero(comm, lambda: _inspect(model, args, spec.input_shape[0], keys))
     return {key: found[key] for key in keys if key in found}
 
 

@@ -13,13 +13,13 @@ from hpctrain.data import config
 from hpctrain.data.file_hashes import find_rewritten_files, has_other_bytes
 from hpctrain.data.fingerprint import Fingerprint, fingerprint_data
 from hpctrain.data.sample_summaries import summarize_names
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.errors import DataError, DataMismatchError
 from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.data_description import read_data_description
 from hpctrain.runs.environment_info import read_dataset_description
 from hpctrain.trainer.trainer import Trainer
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _ROUNDING_OF_MEANS = 0.005
 """By how many standard errors a column's mean may change when a table is written anew."""
@@ -31,7 +31,7 @@ def check_resumed_data(trainer: Trainer, folder: Path) -> list[str]:
     Raises:
         DataMismatchError: The data certainly differ, and `data.changed_after_step` is no consent.
     """
-    warnings: list[str] = run_on_local_rank_zero(
+    warnings: list[str] = run_on_rank_zero(
         trainer.ctx.comm, lambda: {"warnings": _compare_data(trainer, folder)}
     )["warnings"]
     return warnings

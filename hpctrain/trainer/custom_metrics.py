@@ -31,6 +31,7 @@ from hpctrain.runs.metrics.metric_name_checks import REFUSING_STEPS
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.trainer.variable_errors import list_validation_indices, read_observed_targets
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.units import format_bytes
 
 _PEAK_FACTOR = 3
@@ -90,13 +91,14 @@ class CustomMetrics:
         if not self._function_name:
             return {}
         shares = _gather_on_rank_zero(self.concat_batches(), comm)
-        metrics: dict[str, float] = {}
-        if comm.rank == 0:
+
+        def compute() -> dict[str, float]:
             # The two Nones stand for outputs and targets in the check of the signature.
             function = import_user_function("evaluate.metrics", self._function_name, None, None)
             outputs, targets = _concat_nested_batches(shares, self._ctx)
-            metrics = _validate_metric_dict(function(outputs, targets), self._function_name)
-        return self._apply_name_limits(comm.broadcast_json(metrics))
+            return _validate_metric_dict(function(outputs, targets), self._function_name)
+
+        return self._apply_name_limits(run_on_rank_zero(comm, compute))
 
     def _apply_name_limits(self, metrics: dict[str, float]) -> dict[str, float]:
         """Return the user's metrics under the names with which they can be logged. Local.

@@ -17,6 +17,7 @@ from hpctrain.runs.saved_model import read_best_entry
 from hpctrain.runs.status_text import read_last_metrics_record
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
 """The values of `evaluate.keep_best` for which it is known whether higher or lower is better."""
@@ -246,10 +247,10 @@ class EarlyStopping:
         if not self._name or self.metric != self._configured_metric:
             return
         file = folder.path / BEST_MODEL_FILE
-        found = None
-        if comm.rank == 0:
-            found = read_last_metrics_record(folder.metrics, "eval", step), read_best_entry(file)
-        row, saved = comm.broadcast_json(found)
+        row, saved = run_on_rank_zero(
+            comm,
+            lambda: (read_last_metrics_record(folder.metrics, "eval", step), read_best_entry(file)),
+        )
         if row:
             self._restore_best(row, row["step"])
         saved = complete_best_entry(saved, self.metric, self.value, self.step)

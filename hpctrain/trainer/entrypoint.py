@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Any, TypeVar
@@ -31,6 +32,7 @@ from hpctrain.runs.hf_model_files import (
 )
 from hpctrain.runs.hf_preprocessors import iter_preprocessors
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer.evaluator import cpu_state_dict
 from hpctrain.trainer.memory_report import explain_out_of_memory, format_memory_report
 from hpctrain.trainer.memory_reuse import start_reusing_memory
@@ -44,6 +46,7 @@ from hpctrain.trainer.trainer_builder import (
     build_or_resume_trainer,
 )
 from hpctrain.trainer.training_context import TrainingContext
+from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.units import parse_duration_option
 
 Result = TypeVar("Result")
@@ -105,7 +108,9 @@ def train(
     Raises:
         HpctrainError: The function raises the same errors that the `hpctrain train` command
             reports. The exception's `exit_code` attribute holds the exit code that the command
-            would return.
+            would return. All ranks get the error, so a script can catch it and train again. Only
+            a failure of a single rank, such as a lack of memory or an unreadable sample, stays on
+            that rank, and must end the job.
     """
     if isinstance(config, LoadedConfig):
         loaded = config
@@ -194,9 +199,9 @@ def run_training(
                 samples=clock.samples,
                 results=results,
             )
-        if ctx.comm.rank == 0 and folder:
-            _save_hf_files(ctx, folder)
-        logger.load_totals_before_resume(clock)
+        if folder:
+            run_on_rank_zero(world.comm, partial(_save_hf_files, ctx, folder))
+        run_on_rank_zero(world.comm, partial(logger.load_totals_before_resume, clock))
         first_step = clock.step
         # This comes after loading, so the memory that only the loading needed has been returned.
         if options.reuse_memory and ctx.device.type == "cpu":
@@ -217,14 +222,19 @@ def run_training(
         ctx.run_manager.activities.set_step_parts(totals, ctx.comm.size)
         account = ctx.run_manager.close_account(clock.step, stop_reason)
         logger.log_summary(clock, results, totals, ctx.comm.ledger.source, hints, best, account)
-        try:
-            logger.close()
-        except WriteError as error:  # the run has failed, but its checkpoint may be usable
-            raise type(error)(
-                f"{error}. {ctx.run_manager.checkpointer.last_checkpoint_message}"
-            ) from None
-        logger.log_exit(clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
+        run_on_rank_zero(world.comm, partial(_close_logs, ctx, stop_reason))
     return TrainingResult(not stop_reason, stop_reason, folder, clock.step, clock.samples, results)
+
+
+def _close_logs(ctx: TrainingContext, stop_reason: str | None) -> None:
+    """Close the log files, and mark the run as stopped or complete. Rank 0 only."""
+    try:
+        ctx.logger.close()
+    except WriteError as error:  # the run has failed, but its checkpoint may be usable
+        raise type(error)(
+            f"{error}. {ctx.run_manager.checkpointer.last_checkpoint_message}"
+        ) from None
+    ctx.logger.log_exit(ctx.clock, EXIT_STOPPED if stop_reason else EXIT_COMPLETE)
 
 
 def _dry_run_one_batch(trainer: Trainer) -> list[str]:
@@ -275,8 +285,13 @@ def _export_final_model(ctx: TrainingContext) -> None:
     ctx.send_watchdog_heartbeat("export")
     with ctx.eval_weights.use_averaged_weights(), ctx.ema.use_averaged_weights():
         tensors = cpu_state_dict(ctx) if ctx.comm.rank == 0 else None
-    if tensors is None or folder is None:
-        return
+    if folder:
+        run_on_rank_zero(ctx.comm, partial(_write_final_model, ctx, folder, tensors))
+
+
+def _write_final_model(ctx: TrainingContext, folder: Path, tensors: SavedModel | None) -> None:
+    """Write the exported model, or log why the file system has refused it. Rank 0 only."""
+    assert tensors is not None
     try:
         if has_hf_config(folder):
             # If the writing fails, from_pretrained must not load the model of an earlier end.

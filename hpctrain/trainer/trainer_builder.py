@@ -25,7 +25,7 @@ from hpctrain.config.resume_check import is_run_complete, merge_with_saved_confi
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import refuse_withheld_secrets
 from hpctrain.config_base import WatchdogConfig
-from hpctrain.control.cpu_affinity import find_cpu_affinity
+from hpctrain.control.cpu_affinity import CpuAffinity, find_cpu_affinity
 from hpctrain.control.device_setup import (
     apply_tf32_and_determinism,
     choose_device,
@@ -35,7 +35,7 @@ from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
 from hpctrain.data.config import ArrayFiles, Source, TextTable
 from hpctrain.data.node_staging import stage_data_to_local_disk
-from hpctrain.data.shared_memory import check_equal_sample_counts, run_on_local_rank_zero
+from hpctrain.data.shared_memory import check_equal_sample_counts
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models import CustomModel
@@ -69,6 +69,7 @@ from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.watchdog import Watchdog
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _log = logging.getLogger(__name__)
 
@@ -178,10 +179,7 @@ def build_or_resume_trainer(
         watchdog.training_step = lambda: clock.step
         flat.train()
         ctx.warnings += list_startup_warnings(ctx)
-        if comm.rank == 0:
-            log_run_start(trainer, loaded, world.facts(), cores, state)
-            if run_manager.claimed_run:
-                save_base_copy(run_manager.claimed_run.folder.path, flat.module)
+        run_on_rank_zero(comm, partial(_begin_run_files, trainer, loaded, world, cores, state))
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))
@@ -198,6 +196,19 @@ def build_or_resume_trainer(
         ctx.exchange_connections.close()
         ctx.loader.close()
         data.close()
+
+
+def _begin_run_files(
+    trainer: Trainer,
+    loaded: LoadedConfig,
+    world: ProcessGroupInfo,
+    cores: CpuAffinity,
+    state: dict[str, State],
+) -> None:
+    """Log the start of the run, and save the frozen base of its model. Rank 0 only."""
+    log_run_start(trainer, loaded, world.facts(), cores, state)
+    if claimed_run := trainer.ctx.run_manager.claimed_run:
+        save_base_copy(claimed_run.folder.path, trainer.ctx.flat.module)
 
 
 def _simulate_nodes(run: Run, comm: Communicator, options: TrainCommandOptions) -> Communicator:
@@ -248,8 +259,7 @@ def build_run_manager(
             loaded = merge_with_saved_config(loaded, claimed_run.folder.path)
             refuse_withheld_secrets(loaded.run, loaded.source)
         # Called only for its errors, which should come before the slow loading of the data.
-        if comm.rank == 0:
-            is_run_complete(claimed_run.folder.path, loaded)
+        run_on_rank_zero(comm, partial(is_run_complete, claimed_run.folder.path, loaded))
     run_manager = RunManager(
         comm, claimed_run, loaded.run.checkpoint, options.walltime_s, cleanup, watchdog
     )
@@ -342,7 +352,7 @@ def load_data(
             run.data if isinstance(run.model, CustomModel) else run.data.with_input_target_pairs()
         )
         if isinstance(source, ArrayFiles):
-            fields = run_on_local_rank_zero(comm, lambda: _read_trained_fields(checkpoint))
+            fields = run_on_rank_zero(comm, lambda: _read_trained_fields(checkpoint))
             source = source.for_model(run.model.kind, fields if checkpoint else None)
         source = stage_data_to_local_disk(source, node, warn_user if comm.rank == 0 else _log.info)
         data = load_datasets(inspect_files(source, comm), node, run.seed)
@@ -426,9 +436,14 @@ def build_model(
     module = cast_module(module, device, dtype)
     order = saved_order(stored.get("model", State()))
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
-    if not checkpoint and run.model.start and comm.rank == 0:
-        start = Path(run.model.start).expanduser()
-        warn_user(start_summary if run.lora else load_initial_weights(flat.module, start))
+    if not checkpoint and run.model.start:
+        if not run.lora:
+            start = Path(run.model.start).expanduser()
+            start_summary = run_on_rank_zero(
+                comm, partial(load_initial_weights, flat.module, start)
+            )
+        if comm.rank == 0:
+            warn_user(start_summary)
     flat.broadcast(comm)
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)

@@ -11,7 +11,7 @@ No collective is started or awaited in a future's callback, so all ranks keep th
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
@@ -24,9 +24,10 @@ from torch import Tensor, nn
 from torch.distributed import GradBucket  # type: ignore[attr-defined] # public, not in __all__
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from hpctrain import torch_compat
-from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
+from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel, flatten_ddp_model
 from hpctrain.custom_loop.model.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.exchange import ExchangeConfig
@@ -91,6 +92,7 @@ class DdpGradientReducer(LoopExchange):
         script_groups: The process groups that NCCL needs for these ranks.
         replica_of_rank: The replica index of each of the job's ranks.
         scopes: See `ExchangeContext`.
+        has_rules: True if rules share `flat`, which then cannot be replaced.
     """
 
     flat: DdpFlatModel
@@ -107,20 +109,20 @@ class DdpGradientReducer(LoopExchange):
         script_groups: ScriptProcessGroups,
         replica_of_rank: Sequence[int],
         scopes: RankGroupResolver | None = None,
+        *,
+        has_rules: bool,
     ) -> None:
         super().__init__(ddp, config, comm, hooks, scopes)
         self.flat = flat
         self._bucket_sizing = BucketSizing.for_replicas(replica_of_rank, flat.grads_P)
         self._pool.replica_group = script_groups.find(torch_ranks)
         self._build_exchange(flat, torch_ranks=torch_ranks, script_groups=script_groups)
-        if self.exchange.adam_rule:
-            hooks.match_state_strides()
+        self._has_rules = has_rules
         self._is_local = config.scope == "rank"
         self._buckets: list[tuple[GradBucket, torch.futures.Future[Tensor]]] = []
         """DDP's buckets of the running backward pass, with the futures that it waits for."""
-        self._may_have_unused = ddp.find_unused_parameters or ddp.static_graph
-        self._reached = np.zeros(len(flat.parameters), np.uint8)
-        """1 for each parameter that has got a gradient on this rank since the last exchange."""
+        self._ddp = ddp
+        """The newest wrapper of the model."""
         self._n_delivered = 0
         """The number of parameters in `_buckets`."""
         self._overflowed: set[nn.Parameter] = set()
@@ -128,17 +130,62 @@ class DdpGradientReducer(LoopExchange):
         again, and they must not spoil the gradients of another optimizer."""
         self._probe: nn.Parameter | None = None
         """The parameter whose gradient is used to infer the loop's gradient clipping factor."""
-        self._hooks = []
-        if self.has_residual:
-            self._hooks = [
-                parameter.register_hook(torch.compiler.disable(partial(self._on_gradient, index)))
-                for index, parameter in enumerate(flat.parameters)
-            ]
+        self._hooks: list[RemovableHandle] = []
+        self._watch_parameters()
         if not torch_compat.ddp_comm_hooks(ddp):  # else an earlier training has registered it
             ddp.register_comm_hook(next(_HOOK_NUMBERS), exchange_bucket)
         (hook_and_state,) = torch_compat.ddp_comm_hooks(ddp)
         _, self._number = hook_and_state
         _REDUCERS[self._number] = self
+
+    def adopt_wrapper(self, ddp: DistributedDataParallel) -> None:
+        """Average the gradients of another wrapper of the same model from now on. Collective.
+
+        DDP ignores layers that were frozen when it was created, so a script that unfreezes some
+        wraps its model again.
+        """
+        self._ddp = ddp
+        ddp.register_comm_hook(self._number, exchange_bucket)
+        if torch_compat.find_ddp_parameters(ddp) != set(self.flat.parameters):
+            self._replace_exchange(self._build_for_wrapper)
+
+    def _restore_parameters(self, names: Set[str]) -> bool:
+        saved = set(self._find_parameters(names))
+        if self._has_rules or saved.issubset(self.flat.parameters):
+            return False
+        flags = {parameter: parameter.requires_grad for parameter in self.flat.module.parameters()}
+        for parameter in flags:
+            parameter.requires_grad_(parameter in saved)
+        torch_compat.rebuild_ddp_reducer(self._ddp)
+        for parameter, flag in flags.items():
+            parameter.requires_grad_(flag)
+        self.adopt_wrapper(self._ddp)
+        return True
+
+    def _build_for_wrapper(self) -> None:
+        """Build the flat vector and the exchange for the parameters that DDP has. Collective."""
+        self.flat = flatten_ddp_model(self._ddp, self._config, self._aux_comm)
+        self._build_exchange(self.flat, **self._build_options, prints=False)
+        self._overflowed.clear()
+        self._probe = None
+        self._watch_parameters()
+
+    def _watch_parameters(self) -> None:
+        """Prepare to note which parameters of the flat vector get gradients. Local."""
+        if self.exchange.adam_rule:
+            self._update_hooks.match_state_strides()
+        self._reached = np.zeros(len(self.flat.parameters), np.uint8)
+        """1 for each parameter that has got a gradient on this rank since the last exchange."""
+        while self._hooks:
+            self._hooks.pop().remove()
+        if not self.has_residual:
+            return
+        for index, parameter in enumerate(self.flat.parameters):
+            is_trained = parameter.requires_grad
+            parameter.requires_grad_(True)  # torch refuses a hook while a script has it frozen
+            hook = torch.compiler.disable(partial(self._on_gradient, index))
+            self._hooks.append(parameter.register_hook(hook))
+            parameter.requires_grad_(is_trained)
 
     @torch.no_grad()
     def reduce_bucket(self, bucket: GradBucket) -> torch.futures.Future[Tensor]:
@@ -221,7 +268,8 @@ class DdpGradientReducer(LoopExchange):
         DDP ignores the averaged gradients of unused parameters, so their error-feedback residuals
         must not be sent.
         """
-        if not (self.has_residual and self._may_have_unused):
+        may_have_unused = self._ddp.find_unused_parameters or self._ddp.static_graph
+        if not (self.has_residual and may_have_unused):
             return []
         self._aux_comm.iallreduce(self._reached, "max").wait()
         unused: list[int] = np.flatnonzero(self._reached == 0).tolist()

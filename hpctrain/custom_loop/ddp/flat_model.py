@@ -9,10 +9,15 @@ from functools import cached_property
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from hpctrain import torch_compat
+from hpctrain.custom_loop.model.checkpointed_model import unwrap_model
+from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.base import Exchange
 from hpctrain.params.flat import FlatModel, alias_with_own_storage
+from hpctrain.transport.communicator import Communicator
 
 
 class DdpFlatModel(FlatModel):
@@ -104,3 +109,14 @@ class DdpFlatModel(FlatModel):
     def _parameter_memory(self, where: slice) -> Tensor:
         part_N = super()._parameter_memory(where)
         return part_N if self._separate_storages else alias_with_own_storage(part_N)
+
+
+def flatten_ddp_model(
+    ddp: DistributedDataParallel, config: ExchangeConfig, comm: Communicator
+) -> DdpFlatModel:
+    """Give the parameters that DDP reduces the same flat layout on all ranks. Collective."""
+    reduced = torch_compat.find_ddp_parameters(ddp)
+    model = unwrap_model(ddp)
+    flat = DdpFlatModel(model, config.comes_last, [p for p in model.parameters() if p in reduced])
+    flat.agree_on_layout(comm)
+    return flat

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -12,10 +14,11 @@ from torch.optim import Optimizer
 from hpctrain import torch_compat
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.method_arguments import DdpMethods
+from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.ddp import checks, lone_rank
 from hpctrain.custom_loop.ddp.comm_hook import DdpGradientReducer
-from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
-from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
+from hpctrain.custom_loop.ddp.flat_model import flatten_ddp_model
+from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel, unwrap_model
 from hpctrain.custom_loop.model.loop_exchange import (
     choose_exchange_config,
     warn_if_gradients_are_widened,
@@ -50,7 +53,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     scopes = RankGroupResolver(comm, methods.groups)
     config = _choose_exchange(model, record.optimizer, methods, scopes)
     layout = ReplicaLayout.from_replica_indices(comm, scopes(config.scope))
-    flat = _flatten_model(model, config, comm)
+    flat = flatten_ddp_model(ddp, config, comm)
     torch_ranks = layout.replica_comm.allgather_json(dist.get_rank())
     world = ddp.process_group
     groups = ScriptProcessGroups(world)
@@ -99,6 +102,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         groups,
         layout.replica_of_rank,
         scopes,
+        has_rules=bool(methods.rules),
     )
     exchange_state = State()
     if _needs_comm_hook(ddp, methods):
@@ -106,6 +110,8 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         record.add_exchange(reducer)
         if methods.rules:
             exchange_state = reducer.exchange.state()
+        else:
+            _follow_new_wrappers(record, reducer, methods)
         if comm.rank == 0 and layout.replica_comm.size > 1:
             warn_if_gradients_are_widened(model, config)
     else:
@@ -125,13 +131,18 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
             warn_user(f"warning: {warning}")
 
 
-def _flatten_model(model: nn.Module, config: ExchangeConfig, comm: Communicator) -> DdpFlatModel:
-    """Give the parameters that DDP reduces the same flat layout on all ranks. Collective."""
-    trained = [p for p in model.parameters() if p.requires_grad]
-    reduced = [p for p in trained if not torch_compat.is_ignored_by_ddp(p)]
-    flat = DdpFlatModel(model, config.comes_last, reduced)
-    flat.agree_on_layout(comm)
-    return flat
+def _follow_new_wrappers(
+    record: CheckpointedModel, reducer: DdpGradientReducer, methods: DdpMethods
+) -> None:
+    """Give the exchange to each further DDP wrapper of the model, until the training ends."""
+
+    def wrap(initialize: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(ddp, *args, **kwargs)
+        if unwrap_model(ddp) is record.user_model:
+            checks.check_ddp_wrapper(ddp, methods, dist.get_world_size(), record.hooks.scaler)
+            reducer.adopt_wrapper(ddp)
+
+    record.cleanup.enter_context(observe_method(DistributedDataParallel, "__init__", wrap))
 
 
 def list_nccl_groups(

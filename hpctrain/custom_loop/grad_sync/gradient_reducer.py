@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterable, Set
+from functools import partial
 from itertools import compress
 from typing import Protocol
 
@@ -14,10 +15,6 @@ from torch import Tensor, nn
 from hpctrain.custom_loop.core.collectives import broadcast_optimizer_state, grad_as_dense_real
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.grad_sync.gradient_order import GradientOrderObserver
-from hpctrain.custom_loop.grad_sync.residual_transfer import (
-    error_feedback_by_parameter,
-    load_error_feedback,
-)
 from hpctrain.custom_loop.grad_sync.unbucketed_params import average_dense_grad, average_sparse_grad
 from hpctrain.custom_loop.model.loop_exchange import LoopExchange
 from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
@@ -364,6 +361,9 @@ class GradientReducer(LoopExchange):
             parameters: The new parameters.
             factor: The weight of this rank's loss, unless losses are weighted by samples.
         """
+        parameters = [p for p in parameters if p not in self._grad_nodes]
+        if not parameters:  # a resume has registered them
+            return
         present = set(self.module.parameters())
         self.parameters = [p for p in self.parameters if p in present]
         self._grad_nodes = {p: node for p, node in self._grad_nodes.items() if p in present}
@@ -376,19 +376,14 @@ class GradientReducer(LoopExchange):
             parameter.grad = average_dense_grad(self._aux_comm, parameter, self._divisor)
         self._rebuild_grad_exchange(parameters)
 
-    def restore_buckets(self, saved: State) -> None:
-        super().restore_buckets(saved)
-        # Top-k's residuals cover the layers that the loop had unfrozen by then. The optimizer must
-        # have them already, because the rule for Adam needs their momentum.
-        names = set(str(saved.counters.get("layout", "")).split(","))
-        trained = {p for given in self._update_hooks.given for p in optimizer_params(given)}
-        missing = trained - self._bucketed
-        unfrozen = [
-            p for name, p in self.module.named_parameters() if name in names and p in missing
-        ]
-        if unfrozen:
+    def _restore_parameters(self, names: Set[str]) -> bool:
+        parameters = [p for p in self._find_parameters(names) if p not in self._bucketed]
+        if parameters:
+            # The script may have created some of them between `attach` and `track`.
+            self.register_grad_hooks([p for p in parameters if p not in self._grad_nodes])
             self.exchange.close()
-            self._build_grad_exchange([*self.flat.parameters, *unfrozen])
+            self._build_grad_exchange([*self.flat.parameters, *parameters])
+        return bool(parameters)
 
     def load_error_feedback_state(self, state: State) -> None:
         super().load_error_feedback_state(state)
@@ -440,28 +435,8 @@ class GradientReducer(LoopExchange):
         The current gradients and the error-feedback residual of gradient compression are kept.
         Collective.
         """
-        # The residual is transferred in two versions: `residuals` includes the pending gradients,
-        # and `settled` excludes them, in case the loop discards them.
-        settled = residuals = {}
-        if self.has_residual:
-            self._settle_residual()
-            state = self._rollback.without_unapplied(self.exchange.committed_state())
-            settled = error_feedback_by_parameter(state, self.flat, self._aux_comm)
-            self.exchange.drop_residual_snapshot()
-            residuals = error_feedback_by_parameter(
-                self.exchange.state(), self.flat, self._aux_comm
-            )
-        pending = [
-            p for p, position in self._positions.items() if position in self._rollback.pending
-        ]
         grads = {p: p.grad.clone() for p in self.parameters if p.grad is not None}
-        self.exchange.close()
-        self._build_grad_exchange([*self.flat.parameters, *new])
-        if self.has_residual:
-            load_error_feedback(self.exchange, self.flat, settled)
-            self._rollback.pending.update(self._find_positions(pending))
-            self._rollback.release_snapshot()
-            load_error_feedback(self.exchange, self.flat, residuals)
+        self._replace_exchange(partial(self._build_grad_exchange, [*self.flat.parameters, *new]))
         for parameter in self._bucketed & grads.keys():
             self._set_grad(parameter, grads[parameter])
         self._grad_version = self._grad_version_counter()

@@ -204,12 +204,15 @@ class CheckpointedModel:
 
     def restore_buckets(self, name: str, stored: dict[str, State]) -> None:
         """Give the exchange the buckets that a checkpoint's counters describe. Collective."""
+        from hpctrain.params.module_state import saved_order
+
         if f"exchange.{name}" not in stored:
             return
         if self.build_omitted_exchange and not self._reducer:
             self.add_exchange(self.build_omitted_exchange())
         if self._reducer:
-            self._reducer.restore_buckets(stored[f"exchange.{name}"])
+            exchanged = saved_order(stored[f"model.{name}"])  # from `FlatModel.layout`
+            self._reducer.restore_buckets(stored[f"exchange.{name}"], exchanged)
 
     def load_checkpoint_states(self, name: str, parts: dict[str, State], *, weights: bool) -> None:
         """Restore the exchange and the rules, and with `weights` the model. Collective.

@@ -7,7 +7,8 @@ module, and differ only in how gradients get into the flat vector and out of it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Sequence, Set
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence, Set
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -22,6 +23,10 @@ from hpctrain.clock import UNBOUNDED_SAMPLES
 from hpctrain.config_base import WatchdogConfig
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params, unwrap_optimizers
 from hpctrain.custom_loop.model.residual_rollback import ResidualRollback
+from hpctrain.custom_loop.model.residual_transfer import (
+    error_feedback_by_parameter,
+    load_error_feedback,
+)
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import Dense, ExchangeConfig
@@ -29,6 +34,7 @@ from hpctrain.exchange.base import Exchange, adopt_exchange, has_residual
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
+from hpctrain.exchange.topk.adam_bookkeeping import has_adam_rule
 from hpctrain.exchange.topk.momentum_warning import (
     describe_coupled_decay,
     describe_unreachable_momentum,
@@ -37,7 +43,7 @@ from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.optimizer.first_moment import FirstMoment, find_first_moments
 from hpctrain.params.flat import FlatModel
 from hpctrain.runs.io_timeout import warn_if_slow
-from hpctrain.state import State
+from hpctrain.state import State, strip_wrapper_prefixes
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
@@ -105,7 +111,7 @@ def _is_mostly_bfloat16(parameters: Iterable[Tensor]) -> bool:
     return 2 * n_bfloat16 > sum(p.numel() for p in trained)
 
 
-class LoopExchange:
+class LoopExchange(ABC):
     """Base class that owns a model's gradient exchange in a custom training loop.
 
     The exchange's error-feedback residual is in units of mean gradients times the GradScaler's loss
@@ -211,12 +217,16 @@ class LoopExchange:
             self._node_defaults.fit_to_run(float(longest[0]))
             self._read_progress = lambda: (count_done(), int(longest[0]))
 
-    def restore_buckets(self, saved: State) -> None:
-        """Restore the checkpoint's buckets and wire format. Collective.
+    def restore_buckets(self, saved: State, exchanged: Collection[str]) -> None:
+        """Restore the checkpoint's parameters, buckets and wire format. Collective.
 
         Call it before the residual is loaded.
 
         A script builds its exchange before the run folder is known, so it may have to be rebuilt.
+
+        Args:
+            saved: The counters of the exchange.
+            exchanged: The names of its parameters, which include those that the loop had unfrozen.
         """
         before = self._bucket_sizing
         assert before is not None
@@ -228,6 +238,42 @@ class LoopExchange:
         if changes_format or resizes:
             self.exchange.close()
             self._build_exchange(self.flat, **self._build_options, prints=False)
+        names = {*exchanged, *str(saved.counters.get("layout", "")).split(",")}  # top-k's own list
+        if self._restore_parameters(names) and has_adam_rule(saved):
+            # The optimizer may get the groups of these parameters only at the first batch.
+            self.exchange.enable_adam_rule(range(len(self.flat.parameters)))
+
+    @abstractmethod
+    def _restore_parameters(self, names: Set[str]) -> bool:
+        """Rebuild the exchange if it lacks some of these parameters, and return whether it did."""
+
+    def _find_parameters(self, names: Set[str]) -> list[nn.Parameter]:
+        named = self.flat.module.named_parameters()
+        return [parameter for name, parameter in named if strip_wrapper_prefixes(name) in names]
+
+    def _replace_exchange(self, build: Callable[[], None]) -> None:
+        """Close the exchange, and give its residual to the one that `build` makes. Collective."""
+        # The residual is transferred in two versions: `residuals` includes the pending gradients,
+        # and `settled` excludes them, in case the loop discards them.
+        settled = residuals = {}
+        if self.has_residual:
+            self._settle_residual()
+            state = self._rollback.without_unapplied(self.exchange.committed_state())
+            settled = error_feedback_by_parameter(state, self.flat, self._aux_comm)
+            self.exchange.drop_residual_snapshot()
+            residuals = error_feedback_by_parameter(
+                self.exchange.state(), self.flat, self._aux_comm
+            )
+        pending = [
+            p for p, position in self._positions.items() if position in self._rollback.pending
+        ]
+        self.exchange.close()
+        build()
+        if self.has_residual:
+            load_error_feedback(self.exchange, self.flat, settled)
+            self._rollback.pending.update(self._find_positions(pending))
+            self._rollback.release_snapshot()
+            load_error_feedback(self.exchange, self.flat, residuals)
 
     def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
         """Map a parameter of the flat vector to the matching parameter of the script's model."""

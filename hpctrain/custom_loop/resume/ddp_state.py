@@ -122,8 +122,10 @@ def register_unfrozen_parameters(
     Raises:
         UsageError: DDP cannot be rebuilt, because of a hook or a process group of its own.
     """
-    module_ids = {id(parameter) for parameter in ddp.module.parameters()}
-    if not any(id(parameter) in module_ids for parameter in unfrozen):
+    own = {parameter for parameter in ddp.module.parameters() if _is_reduced_by_ddp(parameter)}
+    own.intersection_update(unfrozen)
+    # A script may have frozen them only after it had wrapped its model.
+    if not own or own <= torch_compat.find_ddp_parameters(ddp):
         return
     if torch_compat.ddp_comm_hooks(ddp) or ddp.process_group is not dist.group.WORLD:
         raise UsageError(
@@ -131,10 +133,7 @@ def register_unfrozen_parameters(
             "and hpctrain cannot rebuild one with a hook or its own process group. On a resume, "
             "unfreeze them before the model is wrapped"
         )
-    # DDP builds a new reducer when it is unpickled, from the parameters that are trainable then.
-    state = ddp.__getstate__()
-    torch_compat.remove_ddp_hooks(ddp)
-    ddp.__setstate__(state)
+    torch_compat.rebuild_ddp_reducer(ddp)
 
 
 def _is_reduced_by_ddp(parameter: Tensor) -> bool:

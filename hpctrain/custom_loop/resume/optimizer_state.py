@@ -102,8 +102,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
             ConfigError: The checkpoint is of another kind of optimizer, or of other parameters.
         """
         named = self._named_parameters()
-        for optimizer, names in self._missing_param_groups(state):
+        for optimizer, index, names in self._missing_param_groups(state):
             optimizer.add_param_group({"params": [named[name] for name in names]})
+            optimizer.param_groups.insert(index, optimizer.param_groups.pop())
         # The settings that each group needs. The state of another optimizer class lacks some.
         needed = [
             [getattr(opt, "defaults", {}).keys() & group.keys() for group in opt.param_groups]
@@ -138,15 +139,26 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         pairs = zip(saved, self.optimizers, strict=True)
         return [match_by_name(names, optimizer_params(opt), named) for names, opt in pairs]
 
-    def _missing_param_groups(self, state: State) -> list[tuple[Any, list[str]]]:
-        """Return (optimizer, parameter names) for each saved group that does not exist yet."""
+    def _missing_param_groups(self, state: State) -> list[tuple[Any, int, list[str]]]:
+        """Return (optimizer, index, parameter names) for each saved group that it lacks.
+
+        A resumed script repeats only the start of its interrupted epoch, so it may have added a
+        later group, but not the earlier ones.
+        """
         added = json.loads(str(state.counters.get(_ADDED_GROUPS_KEY, "[]")))
-        return [
-            (optimizer, names)
-            for optimizer, groups in zip(self.optimizers, added, strict=False)
-            for index, names in groups.items()
-            if int(index) >= len(optimizer.param_groups)
-        ]
+        named = self._named_parameters()
+        missing = []
+        for optimizer, groups in zip(self.optimizers, added, strict=False):
+            present = set(optimizer_params(optimizer))
+            n_groups = len(optimizer.param_groups)
+            # ZeRO assigns parameters to ranks in the order in which their groups were added.
+            can_insert = not _is_zero_redundancy_optimizer(optimizer)
+            for index, names in groups.items():
+                is_absent = all(name in named and named[name] not in present for name in names)
+                if int(index) >= n_groups or (can_insert and names and is_absent):
+                    missing.append((optimizer, int(index), names))
+                    n_groups += 1
+        return missing
 
     def _params_outside_modules(self, saved: Container[int]) -> dict[int, Tensor]:
         """Return the optimizer's parameters that belong to no checkpointed module, by index.

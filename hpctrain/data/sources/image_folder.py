@@ -21,12 +21,12 @@ from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.loading.worker_processes import BatchReader, DataWorkerPool
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.required_files import find_required_files
-from hpctrain.data.shared_memory import run_on_local_rank_zero
 from hpctrain.data.sources.base import cap_sample_count, check_image_config
 from hpctrain.data.spec import SAME_SPLIT_HINT, DataSets, Spec
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import BackendError, DataError
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -90,7 +90,7 @@ def load_image_folder(config: ImageFolder, node: Communicator, seed: int) -> Dat
     except ImportError:
         raise BackendError('data.kind = "images" needs Pillow: pip install pillow') from None
     check_image_config(config, channels=3, height=config.side, width=config.side)
-    scan = _FolderScan(**run_on_local_rank_zero(node, lambda: vars(_scan_class_folders(config))))
+    scan = _FolderScan(**run_on_rank_zero(node, lambda: vars(_scan_class_folders(config))))
     files: dict[str, list[str]] = {}
     labels_N: dict[str, np.ndarray] = {}
     for folder, by_class in scan.files.items():

@@ -18,7 +18,6 @@ from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import (
     ArrayLoadPlan,
     load_into_shared_memory,
-    run_on_local_rank_zero,
 )
 from hpctrain.data.sources.tokenizer import vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
@@ -30,6 +29,7 @@ from hpctrain.data.text_table.text_format import TextFormat, prepare_tokenizer
 from hpctrain.data.text_table.token_cache import Arrays, compute_key, read_tokens, write_tokens
 from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _SPLITS = {"train": "training", "test": "validation"}
 _LOG_INTERVAL_S = 10.0
@@ -83,7 +83,7 @@ def load_text_table(
         shapes = {name: (array.shape, array.dtype.str) for name, array in arrays.items()}
         return facts | {"shapes": shapes, "form": asdict(form)}
 
-    facts = run_on_local_rank_zero(comm, prepare)
+    facts = run_on_rank_zero(comm, prepare)
     first_ranks = comm.cross()
 
     def fill(shared: Arrays) -> dict[str, Any]:

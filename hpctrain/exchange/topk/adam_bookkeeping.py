@@ -23,6 +23,11 @@ if TYPE_CHECKING:
     from hpctrain.exchange.topk.gradient_shards import ShardLayout
 
 
+def has_adam_rule(state: State) -> bool:
+    """Return True if the exchange that saved this state had the rule for Adam."""
+    return state.counters.get("rule") == "adam"
+
+
 class _Snapshot(NamedTuple):
     """What a rollback restores, and the number of the step that it returns to."""
 
@@ -161,7 +166,7 @@ class AdamBookkeeping:
 
     def keep_rule_of(self, state: State) -> None:
         """Turn the rule off if the run has done without it, as when Adam lacked a parameter."""
-        if state.counters.get("rule") != "adam":
+        if not has_adam_rule(state):
             self.rule = None
 
     def load_state(self, state: State) -> None:

@@ -36,12 +36,10 @@ from hpctrain.runs.run_folder import TOKENS_FILE, RunFolder, make_write_error
 from hpctrain.runs.status import read_status
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.watchdog import mark_deliberate_wait
+from hpctrain.transport.shared_errors import copy_error, describe_error
 
 if TYPE_CHECKING:
     from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
-
-_SHARED_ERRORS = vars(errors) | {"RunLockedError": RunLockedError}
-"""Finds the class of an error that rank 0 has broadcast by its name."""
 
 
 @dataclass(frozen=True)
@@ -143,7 +141,7 @@ def open_and_lock_run_folder(
         else:
             answer = verify_until_answer(comm, keeper)
         if isinstance(answer, dict):  # rank 0 has sent its error, in `sharing_errors`
-            raise _SHARED_ERRORS[answer["error"]](answer["message"])
+            raise copy_error(answer)
         location, attempt, note, is_other, is_restart = answer
         folder = RunFolder(Path(location).absolute(), attempt)
         run = LockedRunFolder(folder, note, _broadcast_checkpoint_info(checkpoint, comm))
@@ -170,11 +168,7 @@ def sharing_errors(comm: Communicator) -> Iterator[None]:
     try:
         yield
     except errors.HpctrainError as error:
-        # Send the most specific class that the other ranks can look up.
-        name = next(
-            kind.__name__ for kind in type(error).__mro__ if kind.__name__ in _SHARED_ERRORS
-        )
-        comm.broadcast_json({"error": name, "message": str(error)})
+        comm.broadcast_json(describe_error(error))
         raise
 
 

@@ -220,7 +220,12 @@ def check_distributed():
     other_group = dist.new_group([0])
     compat.set_ddp_process_group(ddp, other_group)
     assert ddp.process_group is other_group
-    compat.remove_ddp_hooks(ddp)
+    fresh.register_comm_hook(None, allreduce_hook)
+    fresh.module.bias.requires_grad_(False)
+    assert compat.find_ddp_parameters(fresh) == set(fresh.parameters())
+    compat.rebuild_ddp_reducer(fresh)
+    assert compat.find_ddp_parameters(fresh) == {fresh.module.weight}
+    assert compat.ddp_comm_hooks(fresh) == []
     net = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     delayed = DistributedDataParallel(
         net,
