@@ -68,6 +68,8 @@ def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] 
         frame = pandas.read_csv(io.BytesIO(raw), **kwargs)
     if not isinstance(frame, pandas.DataFrame):
         raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
+    # The parser gives each column its own array. A copy joins them, so that later steps are fast.
+    frame = frame.copy()
     return frame.dropna(how="all")  # Spreadsheets often export empty rows at the end.
 
 

@@ -355,8 +355,7 @@ def read_dataframe(path: Path, options: dict[str, Any], text_columns: Collection
     import pandas
 
     if is_csv(path):
-        # The parser gives each column its own array. Joined by a copy, they are checked faster.
-        frame = read_csv(path, options, text_columns).copy()
+        frame = read_csv(path, options, text_columns)
         # The check for a totals row needs numeric columns, so skip it when columns are read as
         # text.
         if not text_columns and "nrows" not in options:
