@@ -24,7 +24,7 @@ from hpctrain.data.sources.csv_sniffer import BLANKS, NAMELESS, clean_name, is_n
 from hpctrain.errors import DataError
 
 _MAX_CELL_CHARACTERS = 2**31 - 1
-_MAX_CHANCE_LINES = 3
+_MAX_CHANCE_LINES = 6
 """Up to this many lines of a quoted text may look like rows by chance."""
 _MAX_LISTED = 100
 

@@ -165,3 +165,9 @@ def test_a_run_on_a_misread_file_predicts_and_resumes_as_the_message_says(text, 
         train("train.steps=4", resume="auto")
     [setting] = shlex.split(re.search(r"--set (.*)", str(caught.value.__cause__))[1])
     assert train("train.steps=4", setting, resume="auto").step == 4
+
+
+def test_stray_quotes_far_apart_are_refused_even_in_a_file_that_quotes():
+    with pytest.raises(DataError, match=r"line 5: .* up to line 12"):
+        read(with_notes({1: '"a, b"', 3: '"quiet', 10: '12"'}, ","), ["y"], ["note"])
+    assert len(read_texts('id,t\n1,"a\n2,b\n3,c\n4,d"\n5,"e, f"\n', ["t"])["t"]) == 2
