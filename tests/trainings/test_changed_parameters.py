@@ -81,7 +81,8 @@ def train(out, exchange, change, last_step=None):
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("exchange", EXCHANGES)
 def test_stops_before_at_and_after_the_change_keep_the_weights(exchange, change, tmp_path):
-    if (exchange, change) == ("delayed", "added_later"):
+    # The loop discards gradients that were sent before the optimizer had their parameters.
+    if exchange == "delayed" and change in ("added", "added_later"):
         with pytest.raises(RankError, match="has discarded gradients"):
             train(tmp_path, exchange, change)
         return
