@@ -92,7 +92,7 @@ def test_a_job_at_its_time_limit_is_continued_with_the_same_losses(
     assert losses(run) == losses(site.folder / "runs/whole")
 
 
-@pytest.mark.parametrize("value", ["a,b c", "it's a\\b,c,d,e,f"])
+@pytest.mark.parametrize("value", ["a b", ",".join("0123456789" * 4)], ids=["plain", "commas"])
 def test_a_follow_up_job_keeps_the_options_of_a_manual_qsub(
     value: str, pbs: OpenPbs, site: Site
 ) -> None:
@@ -101,10 +101,11 @@ def test_a_follow_up_job_keeps_the_options_of_a_manual_qsub(
         "print('got', os.environ['MINE'], 'intact')\n"
         "sys.exit(0 if 'HPCTRAIN_SUCCEEDS' in os.environ else 75)\n"
     )
-    pbs.call("qdel", submit(pbs, site, "--nodes=3", "--", "job.py"))  # it only writes the script
+    # The cluster has two nodes, so this job never starts, and only its script is left.
+    pbs.call("qdel", submit(pbs, site, "--time=1h", "--nodes=3", "--", "job.py"))
     options = ["-A", "proj42", "-q", "urgent", "-l", "select=1:ncpus=2:mpiprocs=1"]
-    options += ["-V"] if "'" in value else ["-v", "MINE"]  # -v would garble this value
-    pbs.call("env", f"MINE={value}", "qsub", *options, "runs/job.job/job-001.sh", cwd=site.folder)
+    options += ["-v", f'MINE="{value}"']
+    pbs.call("qsub", *options, "runs/job.job/job-001.sh", cwd=site.folder)
     pbs.drain()
     log = logs(site.folder)
     jobs = [job for job in pbs.jobs().values() if str(site.folder) in job["Output_Path"]]

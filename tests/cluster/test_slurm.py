@@ -104,6 +104,7 @@ def test_a_follow_up_job_keeps_the_options_of_a_manual_sbatch(site: Site, slurm:
     script = script.replace("\nranks_per_node=", '\necho "color $COLOR"\nranks_per_node=', 1)
     path = site.folder / "runs/job.job/job-001.sh"
     path.parent.mkdir(parents=True, exist_ok=True)
+    path.with_name("config-001.toml").write_text((site.folder / config).read_text())
     path.write_text(re.sub(r"(?m)^code=\S+", "code=''", script))
     manual = ("-A", "mine", "-p", "abrupt", "-N2", "-t", "59", "--export=ALL,COLOR=red")
     first = slurm.sbatch(*manual, str(path), cwd=site.folder)

@@ -142,8 +142,10 @@ def _apply(request: Request, letter: str, value: str, environment: dict[str, str
             need(re.fullmatch(r"[A-Za-z_][A-Za-z0-9_]*", name))
             if not equals and name not in environment:  # (source)
                 raise Refused("qsub: cannot send environment with the job", 1)
-            # (source) a value is escaped twice, which garbles it
-            request.variables[name] = text if equals else environment[name].replace("\\", "\\\\")
+            if equals:
+                request.variables[name] = text.replace('"', "")
+            else:  # (source) a value is escaped twice, which garbles it
+                request.variables[name] = environment[name].replace("\\", "\\\\")
     elif letter == "V":
         request.variables.update(environment)
     elif letter == "J":

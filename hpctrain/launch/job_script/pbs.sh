@@ -180,9 +180,11 @@ find_copied_variables() {
         [[ $listed = *",$name="* ]] || continue
         name_list+=,$name
         copied_values+=("$entry")
-        # OpenPBS's -v garbles quotation marks and backslashes, and lacks the room for many commas.
-        [[ $entry != *[\"\'\\]* && $entry != *,*,*,*,* ]] || needs_whole_environment=yes
+        # OpenPBS's -v garbles quotation marks and backslashes.
+        [[ $entry != *[\"\'\\]* ]] || needs_whole_environment=yes
     done </proc/$$/environ
+    # OpenPBS 23.06 ignores -V, so use it only if it has worked for this job.
+    [[ $listed = *",HOME="* ]] || needs_whole_environment=no
     [ -z "$name_list" ] || copied=("-v ${name_list#,}" "${copied[@]}")
 }
 
@@ -226,7 +228,11 @@ run_qsub() {
         name_list=''
         set -- "$@" -V
     fi
-    local variables=${chain[0]},${chain[1]}${name_list:+,$name_list}
+    # OpenPBS's qsub overruns its buffer by a byte for each comma in a named variable's value.
+    # Empty quotes enlarge that buffer, and then vanish.
+    local values=${name_list:+${copied_values[*]}} padding
+    padding=$(LC_ALL=C tr -cd , <<<"$values" | sed 's/,/""/g')
+    local variables=${chain[0]}$padding,${chain[1]}${name_list:+,$name_list}
     set -- "$(command -v qsub || echo qsub)" "$@" -v "$variables"
     # Other users can read a command line, so the values go through a pipe.
     pack_function export_and_run

@@ -145,7 +145,10 @@ def test_follow_up_jobs_keep_the_options_of_a_manual_qsub(value, pbs, fakes, scr
     setup = "export GROWS=$GROWS:b OF_SETUP=1\nset_command() {"
     script.write_text(script.read_text().replace("set_command() {", setup, 1))
     fakes.plan("saves:75", "saves:75", 0)
-    command("qsub", *MANUAL, "-v", ",".join(variables), str(script))
+    # OpenPBS itself garbles or refuses quotation marks with -v.
+    passing = ["-V"] if '"' in value else ["-v", ",".join(variables)]
+    code, reply = command("qsub", *passing, *MANUAL, str(script))
+    assert code == 0, reply
     pbs.drain()
     assert statuses(pbs)[1:] == [75, 75, 0]
     first, *later = (job["request"] for job in pbs.jobs()[1:])
