@@ -7,7 +7,7 @@ Each case names a model, a virtual cluster, and the ways to train that it compar
 
     plain       a plain PyTorch loop without communication
     full        `hpctrain train` with the methods of configs/full.toml, at a fixed batch size
-    many        the same with the density, rank, formats and collective that AdamW gets on many nodes
+    many        the same with the settings that top-k chooses for AdamW on many nodes
     int4        `hpctrain train` with 4-bit gradients
     dense       `hpctrain train` with the dense all-reduce through Horovod
     script      a DDP script with bucket views and `hpctrain.track(..., exchange=Topk())`

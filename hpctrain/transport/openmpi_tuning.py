@@ -335,7 +335,8 @@ def _find_system_folders(environ: Mapping[str, str], library_path: Path | None) 
         return [Path(named_folder)]
     folders = list_below(Path(environ["OPAL_PREFIX"])) if "OPAL_PREFIX" in environ else []
     # Installations put the library at different depths below their prefix.
-    for prefix in list(library_path.parents)[1:6] if library_path else []:
+    prefixes = list(library_path.parents)[1:6] if library_path else []
+    for prefix in prefixes:
         nearest = list_below(prefix)
         folders += nearest
         if any(os.path.isfile(folder / _SYSTEM_FILE) for folder in nearest):

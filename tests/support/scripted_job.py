@@ -32,3 +32,19 @@ def until(reached: Callable[[], bool], description: str) -> None:
     while not reached():
         assert time.monotonic() < end, f"{description} did not come"
         time.sleep(0.01)
+
+
+# Stand-ins for a job in a container.
+APPTAINER = r"""#!/bin/bash
+echo "$*" >>"$FAKE/apptainer-calls"
+if [ "$2" = build ]; then
+    [ ! -e "$FAKE/disk-full" ] && mkdir "${@: -2:1}"
+    exit
+fi
+while [ $# -gt 0 ] && [ "$1" != hpctrain ]; do image=$1; shift; done
+[ $# -eq 0 ] || { realpath "$image" >"$FAKE/image"; exec "$@"; }
+"""
+SRUN = r"""#!/bin/bash
+while [[ $1 == -* ]]; do shift; done
+exec "$@"
+"""

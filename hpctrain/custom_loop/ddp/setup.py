@@ -106,12 +106,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     )
     exchange_state = State()
     if _needs_comm_hook(ddp, methods):
-        reducer = build_reducer()
-        record.add_exchange(reducer)
-        if methods.rules:
-            exchange_state = reducer.exchange.state()
-        else:
-            _follow_new_wrappers(record, reducer, methods)
+        exchange_state = _add_exchange(record, build_reducer(), methods)
         if comm.rank == 0 and layout.replica_comm.size > 1:
             warn_if_gradients_are_widened(model, config)
     else:
@@ -129,6 +124,17 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
     if comm.rank == 0 and comm.size > 1:
         for warning in warnings:
             warn_user(f"warning: {warning}")
+
+
+def _add_exchange(
+    record: CheckpointedModel, reducer: DdpGradientReducer, methods: DdpMethods
+) -> State:
+    """Give the model its exchange, and return that exchange's state if there are rules."""
+    record.add_exchange(reducer)
+    if methods.rules:
+        return reducer.exchange.state()
+    _follow_new_wrappers(record, reducer, methods)
+    return State()
 
 
 def _follow_new_wrappers(

@@ -9,7 +9,7 @@ import pytest
 from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from tests.support.job_fakes import FakePrograms
-from tests.unit.launch.test_submit_scripts import APPTAINER, JOB, SLURM, SRUN
+from tests.support.scripted_job import APPTAINER, JOB, SLURM, SRUN
 
 pytestmark = pytest.mark.slow
 

@@ -139,6 +139,7 @@ def break_command(pbs: Pbs, name: str, condition: str, message: str) -> None:
 
 @pytest.mark.parametrize("value", ["a secret,FAKE=1\nand more", 'a "secret" in C:\\it\'s'])
 def test_follow_up_jobs_keep_the_options_of_a_manual_qsub(value, pbs, fakes, script, monkeypatch):
+    monkeypatch.delenv("FAKE")  # -V would pass it on
     variables = {"TOKEN": value, "LONG" * 30: "", "options": "mine", "GROWS": "a"}
     for name, text in variables.items():
         monkeypatch.setenv(name, text)

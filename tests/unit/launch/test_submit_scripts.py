@@ -24,7 +24,7 @@ from hpctrain.launch.site_profile import Site
 from hpctrain.launch.submit import render_job_script
 from tests.support.golden_jobs import COMMANDS, FOLDER, rendered
 from tests.support.job_fakes import COMMAND, LAUNCHER, FakePrograms
-from tests.support.scripted_job import CHAIN, JOB, SLURM, until
+from tests.support.scripted_job import APPTAINER, CHAIN, JOB, SLURM, SRUN, until
 
 pytestmark = pytest.mark.slow
 
@@ -602,21 +602,6 @@ def test_the_launcher_starts_hpctrain_inside_the_container(fakes, tmp_path):
     fakes.plan(0)
     assert fakes.run(script, tmp_path)[0] == 0
     assert "--sharens" not in fakes.recorded_argv("launcher")
-
-
-APPTAINER = r"""#!/bin/bash
-echo "$*" >>"$FAKE/apptainer-calls"
-if [ "$2" = build ]; then
-    [ ! -e "$FAKE/disk-full" ] && mkdir "${@: -2:1}"
-    exit
-fi
-while [ $# -gt 0 ] && [ "$1" != hpctrain ]; do image=$1; shift; done
-[ $# -eq 0 ] || { realpath "$image" >"$FAKE/image"; exec "$@"; }
-"""
-SRUN = r"""#!/bin/bash
-while [[ $1 == -* ]]; do shift; done
-exec "$@"
-"""
 
 
 @pytest.mark.parametrize(
