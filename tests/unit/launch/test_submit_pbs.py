@@ -156,7 +156,7 @@ def test_follow_up_jobs_keep_the_options_of_a_manual_qsub(value, pbs, fakes, scr
     for request in later:
         for key in ("account", "queue", "resources"):
             assert request[key] == first[key]
-        assert first["variables"].items() <= request["variables"].items()
+        assert variables.items() <= request["variables"].items()
         assert not {"OF_SETUP", "FAKE"} & set(request["variables"])
         assert "secret" not in " ".join(request["arguments"])
     assert later[-1]["variables"]["HPCTRAIN_ATTEMPT"] == "3"
