@@ -45,6 +45,9 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = N
             build_or_resume_trainer(local, ProcessGroupInfo(comm), options) as trainer,
         ):
             ctx = trainer.ctx
+            if run.data.kind == "table":  # `check` has not read it before
+                for text in ctx.data.warnings:
+                    warn_user(f"warning: {text}")
             accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))
             lines = memory_report.format_memory_report(ctx, ranks)
             _warn_about_loss(ctx, run, share)

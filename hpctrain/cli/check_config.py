@@ -46,7 +46,8 @@ def check(
     if missing and ranks:
         raise DataError(missing)
     unread = ""
-    if not missing and loaded.run.data.kind in ("table", "text_table", "libsvm"):
+    # With --ranks, the memory estimate reads the whole table, and reports the same.
+    if not (missing or ranks) and loaded.run.data.kind in ("table", "text_table", "libsvm"):
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
         unread = check_csv_and_libsvm_files(loaded.run.data)
