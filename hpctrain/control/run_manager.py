@@ -46,6 +46,7 @@ from hpctrain.state import State
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.failure_detection.watchdog import Watchdog
 from hpctrain.transport.mpich_ring import MpichRing
+from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.transport.topology import Topology
 
 _RING_PART = "random"
@@ -133,6 +134,10 @@ class RunManager:
         # A logger without a display or a metrics file, until `start_metrics_logger` replaces it.
         self.logger = RunLogger(ProgressDisplay(None, "none"), comm.size, 1, folder, rank=comm.rank)
         self._warned_of_mismatch = False
+
+    def prepare_files(self, work: Callable[[], None]) -> None:
+        """Run `work` on rank 0 before training, and raise its error on all ranks. Collective."""
+        run_on_rank_zero(self._comm, work)
 
     def _resume_ring(self, ring: MpichRing, checkpoint: Path) -> None:
         """Use the checkpoint's ring all-reduce mode until this run closes. Local."""

@@ -200,8 +200,8 @@ def run_training(
                 results=results,
             )
         if folder:
-            run_on_rank_zero(world.comm, partial(_save_hf_files, ctx, folder))
-        run_on_rank_zero(world.comm, partial(logger.load_totals_before_resume, clock))
+            ctx.run_manager.prepare_files(partial(_save_hf_files, ctx, folder))
+        ctx.run_manager.prepare_files(partial(logger.load_totals_before_resume, clock))
         first_step = clock.step
         # This comes after loading, so the memory that only the loading needed has been returned.
         if options.reuse_memory and ctx.device.type == "cpu":

@@ -179,7 +179,7 @@ def build_or_resume_trainer(
         watchdog.training_step = lambda: clock.step
         flat.train()
         ctx.warnings += list_startup_warnings(ctx)
-        run_on_rank_zero(comm, partial(_begin_run_files, trainer, loaded, world, cores, state))
+        run_manager.prepare_files(partial(_begin_run_files, trainer, loaded, world, cores, state))
         if run_manager.claimed_run:
             # This callback lives as long as the process, so it must not refer to tensors.
             world.before_abort(partial(ctx.logger.log_abort, ctx.clock))

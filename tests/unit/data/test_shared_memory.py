@@ -14,7 +14,7 @@ from hpctrain.data.shared_memory import (
     available_memory_bytes,
     load_into_shared_memory,
 )
-from hpctrain.errors import ConfigError, DataError, HpctrainError
+from hpctrain.errors import ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.threads import run_threads
 from tests.support.data_files import load_on
@@ -84,7 +84,7 @@ def test_an_error_on_the_loading_rank_is_raised_on_all_ranks(phase, error):
 
 def test_an_unexpected_exception_on_the_loading_rank_reaches_the_others():
     def load(comm: Communicator) -> str:
-        with pytest.raises(ZeroDivisionError if comm.rank == 0 else HpctrainError) as caught:
+        with pytest.raises(ZeroDivisionError) as caught:
             load_into_shared_memory(
                 comm.node(), lambda: ArrayLoadPlan(SHAPES, lambda arrays: 1 // 0)
             )
@@ -92,7 +92,7 @@ def test_an_unexpected_exception_on_the_loading_rank_reaches_the_others():
         return str(caught.value)
 
     messages = run_threads(2, load)
-    assert "ZeroDivisionError" in messages[1]
+    assert messages[1] == messages[0]
 
 
 @pytest.mark.parametrize(
