@@ -152,7 +152,7 @@ def _parse_qstat_json(text: str) -> Any:
     OpenPBS does not escape control characters, and does not quote what C takes for a number, such
     as `.5` or `inf`. Such values are returned as strings.
     """
-    quoted = re.sub(r'(?m)^(\s*"[^"\n]*": *)([\w.+-]+) *(,?)$', r'\1"\2"\3', text)
+    quoted = re.sub(r'(?m)^([ \t]*"[^"\n]*": *)([\w.+-]+) *(,?)$', r'\1"\2"\3', text)
     return json.loads(quoted, strict=False)
 
 

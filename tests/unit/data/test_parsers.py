@@ -111,7 +111,11 @@ def test_damaged_cifar_files_are_refused_or_give_valid_labels(tmp_path, changes,
 @some
 @given(
     lines=st.lists(
-        st.dictionaries(st.text(max_size=5), st.floats() | st.text(max_size=9), max_size=4),
+        st.dictionaries(
+            st.text(max_size=5).filter(lambda key: key != "step"),  # which must be an integer
+            st.floats() | st.text(max_size=9),
+            max_size=4,
+        ),
         min_size=1,
         max_size=8,
     ),
