@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import statistics
-from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any
@@ -20,12 +18,10 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 FIGURES = {
-    "allreduce": "benchmarks.speed.allreduce:draw",
     "four_methods": "benchmarks.convergence.four_methods:draw",
     "distilgpt2": "benchmarks.convergence.distilgpt2:draw",
     "loss_by_nodes": "benchmarks.convergence.topk_adamw:draw",
     "two_faults": "benchmarks.faults.two_faults_report:draw",
-    "link_gains": "benchmarks.convergence.slow_links_report:draw_gains",
     "batch_policies": "benchmarks.convergence.batch_policies:draw",
     "critical_batch": "studies.critical_batch:draw",
     "decentralised": "studies.decentralised:draw",
@@ -92,38 +88,6 @@ def create_panels(
             panel.spines[side].set_visible(False)
     figure.suptitle(title, fontsize=11)
     return figure, list(panels.flat)
-
-
-def draw_bars(
-    panel: Axes,
-    rounds_of: Mapping[str, Sequence[float]],
-    text: Callable[[float], str],
-    *,
-    labels: Mapping[str, str],
-    highlight: str = "hpctrain",
-) -> None:
-    """Draw one horizontal bar per system at the median of its rounds, and each round as a dot.
-
-    Args:
-        panel: The axes to draw on.
-        rounds_of: The measured values, by the system's name in the results.
-        text: Formats the median that is written next to a bar.
-        labels: The label of each system whose name in the results is not shown as it is.
-        highlight: A bar is blue if its label starts with this text.
-    """
-    systems = list(rounds_of)[::-1]
-    for row, system in enumerate(systems):
-        rounds = rounds_of[system]
-        ours = labels.get(system, system).startswith(highlight)
-        median = statistics.median(rounds)
-        panel.barh(row, median, color=BLUE if ours else GREY, height=0.65)
-        if len(rounds) > 1:
-            panel.plot(rounds, [row] * len(rounds), ".", color=BLACK, markersize=3)
-        anchor = (max(rounds), row)
-        panel.annotate(text(median), anchor, (4, 0), textcoords="offset points", va="center")
-    panel.set_yticks(range(len(systems)), [labels.get(name, name) for name in systems])
-    low, high = panel.get_xlim()
-    panel.set_xlim(low, high * (1.8 if panel.get_xscale() == "log" else 1.15))
 
 
 def main() -> None:

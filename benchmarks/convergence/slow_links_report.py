@@ -3,8 +3,7 @@
     python -m benchmarks.convergence.slow_links_report
 
 A method's best trial is the one that also ran with a second seed, and its curve is the mean of
-both. The target is dense AdamW's loss after three quarters of its steps. The wait ratio of a link
-is the time that DDP's float32 all-reduce adds to a step, divided by the step's computing time.
+both. The target is dense AdamW's loss after three quarters of its steps.
 """
 
 from __future__ import annotations
@@ -13,15 +12,12 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import mean, median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
 from benchmarks.faults.harness.results_file import markdown_table, read_results
-from benchmarks.figures import BLACK, BLUE, GREY, RED, ROOT, create_panels, format_rate
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
+from benchmarks.figures import ROOT, format_rate
 
 RESULTS = ROOT / "benchmarks/results"
 RATES = ("27mbit", "270mbit", "1gbit")
@@ -33,13 +29,6 @@ LABELS = {
     "float16": "DDP's float16 hook",
     "dense": "DDP",
     "slowmo": "4-bit SlowMo",
-}
-LINE_STYLES = {
-    "OrthoLoCo": "o-",
-    "4-bit DiLoCo": "^-.",
-    "4-bit gradients": "s--",
-    "4-bit SlowMo": "D-",
-    "DDP": "x:",
 }
 
 
@@ -77,7 +66,7 @@ def read_trials(results: Path) -> list[Trial]:
 
 
 def read_best_trials(results: Path) -> list[Trial]:
-    """Return each method's best trial, in the order of the manual's table."""
+    """Return each method's best trial, in the order of the table."""
     best = [trial for trial in read_trials(results) if len(trial.runs) > 1]
     return sorted(best, key=lambda trial: (trial.optimizer, trial.bytes_sent))
 
@@ -117,26 +106,8 @@ def count_seconds(times: dict[str, Any], method: str, steps: float, rounds: floa
     ]
 
 
-def wait_ratio(times: dict[str, Any]) -> float:
-    """Return a link's wait ratio, as the median of the turns."""
-    return float(np.median(np.divide(times["dense"]["step_s"], times["alone"]["step_s"]))) - 1
-
-
-def find_gains(trials: list[Trial], times: dict[str, Any]) -> dict[str, np.ndarray]:
-    """Return the float16 hook's time to the target over each method's, for each turn.
-
-    A method that does not reach the target is left out.
-    """
-    _, target = find_target(trials)
-    seconds = {}
-    for trial in trials:
-        if reached := reach(trial.curve, target):
-            seconds[trial.method] = count_seconds(times, trial.method, *reached)
-    return {method: np.divide(seconds["float16"], own) for method, own in seconds.items()}
-
-
 def format_table(results: Path = RESULTS) -> str:
-    """Return the table of the manual, with each method's best trial."""
+    """Return a table with each method's best trial."""
     trials = read_best_trials(results)
     links = [timing["times"] for timing in read_timings(results).values()]
     dense_steps, target = find_target(trials)
@@ -158,42 +129,6 @@ def format_table(results: Path = RESULTS) -> str:
     header = ["Optimizer", "Method", "Bytes per parameter and step", "Final loss"]
     header += [f"Steps to loss {target:.3f}", *(f"Time at {format_rate(rate)}" for rate in RATES)]
     return markdown_table(header, rows)
-
-
-def draw_gains(results: Path) -> Figure:
-    """Draw each method's gain over DDP's float16 hook against the wait ratio."""
-    title = "Gain over DDP's float16 hook: a GPT of 0.41 million parameters on 4 nodes"
-    figure, (panel,) = create_panels(1, 1, (7.5, 4.4), title)
-    trials = read_best_trials(results)
-    links = [timing["times"] for timing in read_timings(results).values()]
-    ratios = [wait_ratio(times) for times in links]
-    gains = [find_gains(trials, times) for times in links]
-    for trial in trials:
-        if trial.method == "float16" or trial.method not in gains[0]:
-            continue
-        turns = [gain[trial.method] for gain in gains]
-        low, middle, high = np.transpose([np.percentile(each, [25, 50, 75]) for each in turns])
-        color = RED if trial.optimizer == "Muon" else BLUE
-        label = f"{trial.label}, {trial.optimizer}"
-        panel.plot(ratios, middle, LINE_STYLES[trial.label], color=color, label=label)
-        panel.vlines(ratios, low, high, color=color, linewidth=0.8)
-    panel.loglog()
-    panel.minorticks_off()
-    panel.set_xticks([1, 2, 3, 5, 10, 20, 30])
-    panel.set_yticks([0.5, 0.7, 1, 1.5, 2, 3, 5, 7])
-    panel.xaxis.set_major_formatter("{x:g}")
-    panel.yaxis.set_major_formatter("{x:g}")
-    panel.axhline(1, color=BLACK, linewidth=0.8)
-    bottom, _ = panel.get_ylim()
-    panel.axhspan(bottom, 1, color=GREY, alpha=0.25, label="slower than the hook")
-    panel.set_ylim(bottom=bottom)
-    rates = panel.secondary_xaxis("top")
-    rates.set_xticks(ratios, [format_rate(rate) for rate in RATES])
-    rates.set_xticks([], minor=True)
-    panel.legend(frameon=False, handlelength=3.5)
-    panel.set_xlabel("Wait ratio: the time that DDP's all-reduce adds, over the computing time")
-    panel.set_ylabel("Speedup to the target loss (median and quartiles)")
-    return figure
 
 
 if __name__ == "__main__":

@@ -18,15 +18,10 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
-from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from benchmarks.figures import RED, create_panels, draw_bars, format_rate, read_results
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, parse_result, python_module, write_results
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 MEGABYTES = (4, 40)
 REPEATS = 7
@@ -209,36 +204,6 @@ def format_table(record: dict[str, Any]) -> str:
         ]
         rows.append(f"| {system} | {' | '.join(cells)} |")
     return "\n".join(rows)
-
-
-def draw(results: Path) -> Figure:
-    """Plot each system's all-reduce time relative to the link's lower bound."""
-    record = read_results(results / "allreduce.json")
-    rate = format_rate(record["rate"])
-    title = f"All-reduce of float32 gradients: {record['nodes']} nodes, {rate} links"
-    labels = {
-        "hpctrain, horovod": "hpctrain, Horovod backend",
-        "hpctrain, mpi": "hpctrain, MPI backend",
-        "hpctrain, horovod, one bucket": "hpctrain, Horovod backend, one bucket",
-        "hpctrain, mpi, one bucket": "hpctrain, MPI backend, one bucket",
-        "Horovod, one tensor": "plain Horovod, one tensor",
-        "Horovod, 1 MB tensors": "plain Horovod, fused 1 MB tensors",
-        "MPI_Allreduce": "plain MPI_Allreduce",
-        "Gloo": "Gloo (DDP's CPU backend)",
-    }
-    sizes = list(record["floor_s"])
-    figure, panels = create_panels(1, len(sizes), (9, 3.6), title, sharey=True)
-    for panel, size in zip(panels, sizes, strict=True):
-        floor = record["floor_s"][size]
-        rounds = {
-            system: [seconds / floor for seconds in by_size[size]]
-            for system, by_size in record["seconds"].items()
-        }
-        draw_bars(panel, rounds, "{:.2f}".format, labels=labels)
-        panel.axvline(1, color=RED, linewidth=1)
-        panel.set_title(f"{size} MB (lower bound: {1e3 * floor:.0f} ms)", fontsize=10)
-        panel.set_xlabel("time relative to the lower bound (red line)")
-    return figure
 
 
 def main() -> None:

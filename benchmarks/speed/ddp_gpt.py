@@ -8,8 +8,6 @@ configuration, so that the script can be compared with `hpctrain train`.
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -121,30 +119,7 @@ def run_on_nodes(cluster: Cluster, command: list[str], ranks: int, timeout_s: fl
     return cluster.run(command, ranks=ranks, timeout_s=timeout_s, extra=extra)
 
 
-def run_on_host(command: list[str], ranks: int) -> str:
-    """Run ranks with one thread each on this machine, and return the output."""
-    extra = {"PYTHONPATH": str(ROOT), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
-    launch = [str(ROOT / "tools" / "launch"), str(ranks), "--", *command]
-    job = subprocess.run(launch, env=os.environ | extra, capture_output=True, text=True, cwd=ROOT)
-    if job.returncode:
-        raise RuntimeError(f"code {job.returncode}:\n{job.stdout[-4000:]}{job.stderr[-4000:]}")
-    return job.stdout
-
-
 def report(result: object) -> None:
     """Print a job's result on rank 0, for `parse_result`."""
     if dist.get_rank() == 0:
         print("RESULT", json.dumps(result), flush=True)
-
-
-def read_step_lines(run: Path) -> list[dict[str, Any]]:
-    """Return the lines of a run's metrics file that describe training steps."""
-    lines = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())
-    return [line for line in lines if line["kind"] == "step"]
-
-
-def update_results(out: Path, key: str, value: object) -> None:
-    """Print a result, and store it under one key of a JSON file whose other keys stay."""
-    print(json.dumps(value))
-    results = json.loads(out.read_text()) if out.exists() else {}
-    out.write_text(json.dumps(results | {key: value}, indent=1) + "\n")

@@ -6,28 +6,16 @@ The real times are those of Pier's dense baseline (arXiv 2511.17849, from the lo
 repository): 1.56 billion parameters, a fixed global batch, float32 gradients and no overlap. The
 step time is taken from one node, and the bandwidth is fitted on the smallest job with several.
 
-The virtual nodes' times are the stored ones of `slow_links`. Nothing is fitted there: the forecast
-gets the configuration, the computing time and the link's nominal rate. Top-k's CPU times are fitted
-on the stored steps of `real_model_step`.
+Top-k's CPU times are fitted on the stored steps of `real_model_step`, on virtual nodes.
 """
 
 from __future__ import annotations
 
-from statistics import median
-from typing import Any
-
-from benchmarks.convergence import slow_links_report as slow_links
-from benchmarks.faults.harness.results_file import markdown_table
-from benchmarks.figures import ROOT, format_rate, read_results
+from benchmarks.figures import ROOT, read_results
 from hpctrain.analysis.plan.forecast import Workload, forecast
-from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.analysis.plan.methods import METHODS
 from hpctrain.analysis.plan.network import Network, NetworkLink, parse_network_link
-from hpctrain.analysis.plan.workload import complete_workload
 
-VIRTUAL_NODES = 4
-PLANNED_AS = {"dense": "dense", "float16": "bfloat16", "int4": "int4", "ortholoco": "ortholoco"}
-"""The methods of `slow_links` that `plan` can forecast, with their names there."""
 TOPK_JOBS = (
     ("distilgpt2", "full", 81_912_576),
     ("resnet50", "full", 25_557_032),
@@ -56,32 +44,6 @@ def pier_errors(machine: str) -> dict[int, float]:
     return {nodes: step_s(nodes, rate) / times[nodes] - 1 for nodes in others}
 
 
-def link_error(trial: slow_links.Trial, timing: dict[str, Any]) -> float:
-    """Return the relative error of the forecast for a whole run's mean step, with its rounds."""
-    times = timing["times"]
-    inputs = Inputs()
-    one_node_s = VIRTUAL_NODES * median(times["alone"]["step_s"])
-    inputs.offer("measured", parameters=timing["parameters"], step_s=one_node_s)
-    work = complete_workload(inputs, ROOT / "configs/gpt-many-nodes.toml", [])
-    network = Network(parse_network_link(timing["rate"]))
-    (method,) = (each for each in METHODS if each.name == PLANNED_AS[trial.method])
-    predicted_s = forecast(work, network, method, VIRTUAL_NODES, work.batch).step_s
-    steps, rounds, _ = trial.curve[-1]
-    measured_s = median(slow_links.count_seconds(times, trial.method, steps, rounds)) / steps
-    return float(predicted_s / measured_s - 1)
-
-
-def format_link_errors() -> str:
-    """Return the manual's table of the errors on virtual nodes."""
-    timings = slow_links.read_timings(slow_links.RESULTS)
-    rows = []
-    for trial in slow_links.read_best_trials(slow_links.RESULTS):
-        if trial.method in PLANNED_AS:
-            errors = [f"{link_error(trial, timing):+.0%}" for timing in timings.values()]
-            rows.append([trial.label, *errors])
-    return markdown_table(["Method", *map(format_rate, timings)], rows)
-
-
 def topk_error(case: str, way: str, parameters: int) -> float:
     """Return the relative error of the forecast for a stored step of top-k on two nodes."""
     ways = read_results(ROOT / "benchmarks/results/real_model_step.json")[case]["ways"]
@@ -95,7 +57,6 @@ def main() -> None:
     for machine in PIER:
         errors = [f"{nodes} {error:+.0%}" for nodes, error in pier_errors(machine).items()]
         print(f"{machine}, by nodes: {', '.join(errors)}")
-    print(format_link_errors())
     for case, way, parameters in TOPK_JOBS:
         print(f"{case}, top-k: {topk_error(case, way, parameters):+.0%}")
 

@@ -12,14 +12,12 @@ import pytest
 from benchmarks.convergence import (
     distilgpt2,
     full_times,
-    slow_links_report,
     text_classification,
     topk_adamw,
 )
 from benchmarks.figures import format_rate
 from benchmarks.speed import (
     node_scaling,
-    plan_accuracy,
     real_model_step,
     short_step,
     stop_cost,
@@ -29,24 +27,6 @@ from tests.cluster.cluster import ROOT
 
 SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
 OVERHEAD = ROOT / "docs/benchmarks/overhead.md"
-
-
-def test_the_headline_is_the_table_of_the_stored_results():
-    assert slow_links_report.format_table() in SLOW_NETWORKS.read_text()
-
-
-def test_the_errors_of_plan_are_those_of_its_current_formulas():
-    assert plan_accuracy.format_link_errors() in SLOW_NETWORKS.read_text()
-
-
-@pytest.mark.parametrize("rate", slow_links_report.RATES)
-def test_the_method_advised_for_pretraining_beats_the_float16_hook(rate):
-    trials = slow_links_report.read_best_trials(slow_links_report.RESULTS)
-    times = slow_links_report.read_timings(slow_links_report.RESULTS)[rate]["times"]
-    gains = slow_links_report.find_gains(trials, times)["ortholoco"]
-    assert slow_links_report.wait_ratio(times) > 1
-    assert len(gains) >= 5
-    assert median(gains) > 1
 
 
 STEPS = json.loads((ROOT / "benchmarks/results/real_model_step.json").read_text())
