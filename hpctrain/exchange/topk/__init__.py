@@ -53,7 +53,8 @@ al. 2021 (HiTopKComm, arXiv 2010.10458).
 
 A name's suffix gives its length: _P all parameters, _N a shard or bucket, _K the selected elements.
 
-A new sparse collective subclasses `SparseCollective` and is listed in `gradient_shards.KINDS`.
+A new sparse collective subclasses `SparseCollective` and is listed in `gradient_shards.KINDS`. Its
+version for GPUs is listed in `sparse_collectives_batched.GPU_COLLECTIVES`.
 An exchange that is not top-k goes into the parent package, `hpctrain.exchange`. For the top k of
 the parameters' change over several local steps, see `research/sync/qsparse.py`.
 """

@@ -21,8 +21,7 @@ class BucketBundles:
     Args:
         senders: The nodes or ranks that select elements.
         leaders: The routes through multi-leader groups; None for a flat exchange.
-        kind: The name of a built-in sparse collective, or None for a user's, which may make any
-            call on its communicators and therefore shares no message.
+        kind: The name of the sparse collective.
         small_bucket: The bucket of the small parameters, if there is one that MPI sums.
         overlaps: False if no bucket can start during the backward pass.
 
@@ -37,15 +36,14 @@ class BucketBundles:
         self,
         senders: Senders,
         leaders: SliceLeaders | None,
-        kind: str | None,
+        kind: str,
         small_bucket: int | None,
         *,
         overlaps: bool,
     ) -> None:
-        self._is_builtin = kind is not None
         self._overlaps = overlaps
         bundling = [BundlingCommunicator(comm) for comm in senders.phase_comms]
-        self.phases = cast("list[Communicator]", bundling) if kind else senders.phase_comms
+        self.phases = cast("list[Communicator]", bundling)
 
         self._has_leaders = leaders is not None
         stages = [(bundling[0].alltoall_hop, 1), (bundling[1].allgather_hop, None)]
@@ -65,7 +63,7 @@ class BucketBundles:
         """Start a new bundle. With `is_timed`, each bucket travels alone."""
         self._is_dense = is_dense
         self._n_sparse_left = is_dense.count(False)
-        self._bundles = self._is_builtin and self._n_sparse_left > 0 and not is_timed
+        self._bundles = self._n_sparse_left > 0 and not is_timed
         self.has_factors = wants_factors and self._bundles
         self.last: list[int] = []
 

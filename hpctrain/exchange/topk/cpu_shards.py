@@ -11,7 +11,7 @@ import torch
 
 from hpctrain.compress.numba_fallback import TOPK, ChosenKernel, choose_numba_or_numpy
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
-from hpctrain.exchange.topk.gradient_shards import GradientShard, GradientShards, ShardLayout
+from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShard, GradientShards, ShardLayout
 from hpctrain.exchange.topk.slice_leaders import SliceLeaderCollective
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
 
@@ -66,9 +66,10 @@ class CpuShards(GradientShards):
         return self._gradient_of(shard_id)[layout.start : layout.stop]
 
     def _build_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
-        if self._leaders is None:
-            return self._build_host_collective(n, inbox, me)
-        return SliceLeaderCollective(n, self.senders.count, self._coding, inbox, me, self._leaders)
+        arguments = (n, self.senders.count, self._coding, inbox, me)
+        if self._leaders:
+            return SliceLeaderCollective(*arguments, self._leaders)
+        return KINDS[self.kind](*arguments)
 
     def _build_error_feedback(self, shard: GradientShard) -> ErrorFeedback:
         layout = shard.layout

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 from hpctrain.compress.numba_fallback import ChosenKernel
-from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback, numpy_to_device
+from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
@@ -18,11 +18,7 @@ from hpctrain.exchange.topk.gradient_shards import KINDS, GradientShard, Gradien
 from hpctrain.exchange.topk.partial_sums import HoldsPartialSums
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
-from hpctrain.exchange.topk.sparse_collectives_batched import (
-    GPU_COLLECTIVES,
-    BatchedSparseCollective,
-    GpuSliceLeaders,
-)
+from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES, GpuSliceLeaders
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -75,11 +71,6 @@ class GpuShards(GradientShards):
         total_N.copy_(cast("GpuErrorFeedback", feedback).device_accumulator())
         if isinstance(shard.sparse, HoldsPartialSums):
             shard.sparse.flush_sums_to_tensor(total_N)
-        elif shard.sparse and not isinstance(shard.sparse, BatchedSparseCollective):
-            # A user's collective keeps its residual on the host.
-            shard.sum_N[:] = 0.0
-            shard.sparse.flush_unforwarded_sums(shard.sum_N)
-            total_N.add_(numpy_to_device(shard.sum_N, total_N.device))
 
     def _gradient(self, layout: ShardLayout) -> torch.Tensor:
         return self._flat.grads_P[layout.start : layout.stop]
@@ -95,9 +86,7 @@ class GpuShards(GradientShards):
         arguments = (n, self.senders.count, self._coding, inbox, me, self._flat.grads_P.device)
         if self._leaders:
             return GpuSliceLeaders(*arguments, self._leaders)
-        if collective := GPU_COLLECTIVES.get(KINDS[self.kind]):
-            return collective(*arguments)
-        return self._build_host_collective(n, inbox, me)
+        return GPU_COLLECTIVES[KINDS[self.kind]](*arguments)
 
     def _build_error_feedback(self, shard: GradientShard) -> GpuErrorFeedback:
         layout = shard.layout

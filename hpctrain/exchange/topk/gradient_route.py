@@ -31,12 +31,7 @@ class GradientRoute:
 
 
 def choose_route(
-    config: TopkSettings,
-    context: ExchangeContext,
-    senders: Senders,
-    *,
-    selects: bool,
-    is_builtin: bool,
+    config: TopkSettings, context: ExchangeContext, senders: Senders, *, selects: bool
 ) -> GradientRoute:
     """Return the route with the fewest passes over the gradient. Local.
 
@@ -45,7 +40,6 @@ def choose_route(
         context: The model and the optimizer settings.
         senders: The nodes or ranks that select elements.
         selects: False if every step is dense, as on a single node.
-        is_builtin: False if the sparse collective is a user's.
     """
     optimizer = context.optimiser
     is_private = context.on_host and context.has_private_gradient
@@ -65,6 +59,5 @@ def choose_route(
     else:
         source = "borrowed"
 
-    # The measurement of xi reads the old residual, and so may a user's collective.
-    reads_old_residual = bool(config.xi_every) or not is_builtin
-    return GradientRoute(source, target, target == "entries" and not reads_old_residual)
+    # The measurement of xi reads the old residual.
+    return GradientRoute(source, target, target == "entries" and not config.xi_every)

@@ -37,7 +37,6 @@ from hpctrain.exchange.topk.node_defaults import with_largest_defaults
 from hpctrain.exchange.topk.slice_leaders import SliceLeaders
 from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
 from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
-from hpctrain.exchange.topk.sparse_collectives_batched import GPU_COLLECTIVES
 from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
@@ -259,8 +258,6 @@ class GradientShards(ABC):
         self.senders = senders
         self._leaders = leaders
         self.kind = config.choose_collective(leaders.n_groups if leaders else senders.count)
-        self.is_builtin = KINDS[self.kind] in GPU_COLLECTIVES
-        """False if the sparse collective is a user's."""
         self.sizes: MessageSizes = leaders or KINDS[self.kind]
         self.warmup = make_density_warmup(config, self.sizes, senders.count)
         """The warm-up schedule of the density."""
@@ -564,10 +561,6 @@ class GradientShards(ABC):
             sparse = self._build_collective(layout.numel, inbox, me)
         sum_N = self._dense_sum_buffer(layout, shard_id)
         return GradientShard(layout, shard_id, inbox, sum_N, sparse)
-
-    def _build_host_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
-        """Create a flat collective that works on NumPy arrays, which may be a user's."""
-        return KINDS[self.kind](n, self.senders.count, self._coding, inbox, me)
 
     def _decayed_parameters(self, layout: ShardLayout) -> torch.Tensor:
         """Return a shard's parameters if weight decay reads them, and else an empty tensor."""

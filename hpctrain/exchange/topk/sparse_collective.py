@@ -110,7 +110,7 @@ class SparseCollective(ABC):
     def set_format(
         self, coding: SparseEncoding, value_weights: SelectionWeights | None, kernel: ChosenKernel
     ) -> None:
-        """Change the messages of a built-in collective, from the next `set_count` on. Local.
+        """Change the messages of the collective, from the next `set_count` on. Local.
 
         Args:
             coding: The wire format of indices and values.

@@ -418,4 +418,4 @@ GPU_COLLECTIVES: dict[type[SparseCollective], type[BatchedSparseCollective]] = {
     SparseReduceScatter: BatchedSparseReduceScatter,
     DisjointPartitionTopk: GpuDisjointPartitionTopk,
 }
-"""The GPU version of each built-in collective. Other collectives run on copies on the host."""
+"""The GPU version of each sparse collective."""

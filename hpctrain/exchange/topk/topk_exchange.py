@@ -140,13 +140,10 @@ class TopkExchange(Exchange):
         """False if every step is dense, as on a single node."""
         self.kernel = self._shards.selector.kernel
 
-        is_builtin = self._shards.is_builtin
-        self.route = choose_route(
-            config, context, self._senders, selects=self.selects, is_builtin=is_builtin
-        )
+        self.route = choose_route(config, context, self._senders, selects=self.selects)
 
         self._node_sum = self._make_node_sum(context)
-        self._connect_to_backward(context, self._shards.kind if is_builtin else None)
+        self._connect_to_backward(context)
         self._writer: UpdateWriter
         if context.on_host:
             self._writer = CpuUpdateWriter(flat, self.route, self.kernel, self._borrowed)
@@ -199,7 +196,7 @@ class TopkExchange(Exchange):
                 return HorovodSum(self._flat, self._buckets, reducer)
         return SharedMemorySum(self._flat, self._buckets, self._shards.memory)
 
-    def _connect_to_backward(self, context: ExchangeContext, builtin_kind: str | None) -> None:
+    def _connect_to_backward(self, context: ExchangeContext) -> None:
         """Set up how gradients arrive, and how their communication overlaps backward. Local."""
         flat = context.flat
         is_large = flat.n_params >= MIN_THREADED_PARAMS
@@ -236,7 +233,7 @@ class TopkExchange(Exchange):
         self._bundles = BucketBundles(
             self._senders,
             self._routing.leaders,
-            builtin_kind,
+            self._shards.kind,
             small_bucket,
             overlaps=self.starts_early and is_large,
         )
@@ -258,7 +255,7 @@ class TopkExchange(Exchange):
     def enable_adam_rule(self, positions: Collection[int]) -> None:
         without_adam = self._adam.enable(self._config, positions)
         self.parameter_without_adam = without_adam if self.selects else ""
-        if self._adam.rule and self._shards.is_builtin:
+        if self._adam.rule:
             self._defaults.choose(self._config, self._job_senders)
         self._use_chosen_settings()
 
@@ -270,17 +267,14 @@ class TopkExchange(Exchange):
         self._chosen_config = config = self._defaults.apply_to(self._config)
         self._low_rank = self._make_low_rank_part(config)
         self._adam.use_settings(config, has_low_rank_part=self._low_rank is not None)
-        if self._shards.is_builtin:
-            self._shards.use_settings(config, self._adam.weights)
-            self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
+        self._shards.use_settings(config, self._adam.weights)
+        self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
         self.algorithm = self._describe_algorithm()
 
     def _make_low_rank_part(self, config: TopkSettings) -> LowRankPart | None:
         """Return the low-rank part, or None if no matrix has one. Local."""
         if not config.low_rank:
             return None
-        if not self._shards.is_builtin:
-            raise ConfigError("your own sparse collective cannot carry factors; drop low_rank")
         shapes = {
             position: as_matrix_shape(self._flat, position)
             for position, shape in enumerate(self._flat.shapes)

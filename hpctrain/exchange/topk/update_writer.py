@@ -185,10 +185,7 @@ class CpuUpdateWriter(UpdateWriter):
                 continue  # an empty shard has no collective
             offset = shard.layout.start - bucket.start
             for indices_K, values_K in shard.sparse.results(step, bucket.index):
-                # These are copies, since a user's collective may reuse its arrays.
-                parts.append(
-                    (np.add(indices_K, offset, dtype=np.int64), values_K.astype(np.float32))
-                )
+                parts.append((np.add(indices_K, offset, dtype=np.int64), values_K))
         indices_K, values_K = concatenate_parts(parts or [_NO_ENTRIES])
         return SparseVector(bucket.stop - bucket.start, indices_K, values_K, self._kernel)
 
@@ -202,8 +199,6 @@ class GpuUpdateWriter(UpdateWriter):
     def __init__(self, flat: FlatModel, route: GradientRoute, sums: GpuDenseSums | None) -> None:
         super().__init__(flat, route)
         self._sums = sums
-        self._pending: list[tuple[np.ndarray, np.ndarray]] = []
-        """The (indices, values) pairs of a user's collective, which works on the host."""
 
     def write_dense(self, bucket: GradientBucket, shards: _Shards) -> None:
         if not self._sums:
@@ -219,21 +214,7 @@ class GpuUpdateWriter(UpdateWriter):
     def write_sparse(self, bucket: GradientBucket, shards: _Shards, step: int) -> None:
         if not self._subtracts:
             self._vector_P[bucket.start : bucket.stop] = 0.0
-        if isinstance(shards[0].sparse, BatchedSparseCollective):
-            self._write_batched_results(shards, step)
-            return
-        for shard in shards:
-            if shard.sparse is not None:
-                for indices_K, values_K in shard.sparse.results(step, bucket.index):
-                    self._pending.append((indices_K + shard.layout.start, values_K))
-
-    def end_step(self) -> None:
-        if self._pending:
-            self._write_pending_results()
-        super().end_step()
-
-    def _write_batched_results(self, shards: _Shards, step: int) -> None:
-        """Decode and apply a bucket's messages, batching adjacent shards of equal size."""
+        # Adjacent shards of equal size are decoded together.
         for _, neighbors in groupby(shards, lambda shard: (shard.layout.numel, shard.k)):
             same_size = list(neighbors)
             collective = same_size[0].sparse
@@ -243,19 +224,3 @@ class GpuUpdateWriter(UpdateWriter):
             stop = same_size[-1].layout.stop
             inboxes = [shard.inbox for shard in same_size]
             collective.add_results(inboxes, step, self._vector_P[start:stop], self._sign)
-
-    def _write_pending_results(self) -> None:
-        """Copy all queued top-k values to the GPU at once, and apply them one sender at a time.
-
-        A single `index_add_` would add in a nondeterministic order, and the ranks would diverge.
-        """
-        device = self._vector_P.device
-        host_indices, host_values = zip(*self._pending, strict=True)
-        all_indices = numpy_to_device(np.concatenate(host_indices), device)
-        all_values = numpy_to_device(np.concatenate(host_values), device)
-
-        lengths = [len(indices) for indices in host_indices]
-        by_sender = zip(all_indices.split(lengths), all_values.split(lengths), strict=True)
-        for indices_K, values_K in by_sender:
-            self._vector_P.index_add_(0, indices_K, values_K, alpha=self._sign)
-        self._pending.clear()

@@ -129,13 +129,10 @@ def test_on_a_gpu_each_rank_sends_its_own_selection_without_numba(monkeypatch):
 
 def test_updates_are_written_to_a_vector_without_a_host_view():
     vector_P = torch.zeros(10)
-    results = [(np.array([0, 3]), np.array([1.0, 2.0], np.float32))]
-    collective = SimpleNamespace(results=lambda step, bucket: results)
-    first, second = SimpleNamespace(index=0, start=2, stop=8), SimpleNamespace(start=8, stop=10)
+    layout = SimpleNamespace(start=8, stop=10)
     route = GradientRoute("vector", "weights", overwrites_residual=False)
     writer = GpuUpdateWriter(SimpleNamespace(params_P=vector_P), route, sums=None)
     writer.begin_step()
-    writer.write_sparse(first, [SimpleNamespace(layout=first, sparse=collective)], step=0)
-    writer.write_dense(second, [SimpleNamespace(layout=second, sum_N=np.ones(2, np.float32))])
+    writer.write_dense(layout, [SimpleNamespace(layout=layout, sum_N=np.ones(2, np.float32))])
     writer.end_step()
-    assert vector_P.tolist() == [0, 0, -1, 0, 0, -2, 0, 0, -1, -1]
+    assert vector_P.tolist() == [0] * 8 + [-1, -1]
