@@ -49,5 +49,6 @@ def _read_settings(
     for file in files:
         with suppress(OSError):  # the libraries skip a missing or unreadable file too
             text = file.read_text(encoding="utf-8", errors="replace")
-            settings.update(re.findall(rf"(?m)^[ \t]*({prefix}\w+)[ \t]*=[ \t]*(.*?)[ \t]*$", text))
+            found = re.findall(rf"(?m)^[ \t]*({prefix}\w+)[ \t]*=(.*)", text)
+            settings.update((name, value.strip()) for name, value in found)
     return settings | {name: value for name, value in environ.items() if name.startswith(prefix)}
