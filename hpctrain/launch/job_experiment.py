@@ -11,6 +11,7 @@ import re
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import reduce
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -120,8 +121,10 @@ def record_launch(request: SubmitRequest, job_folder: Path, out: Path) -> None:
         WriteError: The folder cannot be written.
     """
     path = job_folder / _LAUNCHES_FILE
-    launches = read_json_object(path)
-    launches[str(out)] = _describe_request(request).model_dump()
+    # A submission that only resumes the run names no file, and must not erase the known one.
+    known = _list_known_launches(request, job_folder, out, script="")
+    launch = reduce(Launch.complete_with, known, _describe_request(request))
+    launches = read_json_object(path) | {str(out): launch.model_dump()}
     try:
         write_atomic(path, json.dumps(launches, indent=1).encode(), PRIVATE_MODE)
     except OSError as error:

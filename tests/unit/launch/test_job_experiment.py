@@ -81,6 +81,13 @@ def test_two_configuration_files_of_one_name_get_two_runs(files):
     assert submit(config=files[0], set=["lr.base=0.3"]).out == "runs/config"
 
 
+def test_a_submission_without_a_file_keeps_the_runs_experiment(files):
+    submit(config=files[0])
+    RunFolder(Path("runs/config")).write_startup_files(files[0].read_text(), {})
+    submit(out=Path("runs/config"))
+    assert submit(config=files[1]).out == "runs/config-2"
+
+
 def test_a_named_array_of_another_file_is_refused(files, monkeypatch):
     grid = {"grid": ["lr.base=0.1,0.2"], "name": "a"}
     submit(config=files[0], **grid)
