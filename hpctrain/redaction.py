@@ -51,7 +51,7 @@ _AMOUNT_OR_DATA_PATH = re.compile(
     r"\d{1,5}|-?\d*\.\d+|[\d.]+e[-+]?\d+|[a-z\d_.-]*(/[a-z\d_.-]*)+|[\w-]+\.(csv|json|np[yz]|txt)"
 )
 _PATH = re.compile(r"/.*|[\w./-]+\.[a-z][a-z\d]{0,6}")
-_CERTAIN_PATH = re.compile(r"(~|\.\.?)/[\w./-]+|/[\w/-]+\.[\w./-]+")
+_CERTAIN_PATH = re.compile(r"(~|\.\.?|\$[A-Z_]+)/[\w./-]+|/[\w/-]+\.[\w./-]+|[\w./-]+\.(json|pem)")
 """Matches a path that cannot be mistaken for Base64 text, which may begin with a slash too."""
 _TEXT_TOKEN = re.compile(
     r"[<\[].*[>\]]|\W+|.|bos|bpe|cls|eos|first|last|mask|mean|pad|sep|unigram|unk"

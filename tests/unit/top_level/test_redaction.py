@@ -81,6 +81,7 @@ def test_only_the_secret_of_a_command_line_is_masked(line, secret):
         "hf_hub_download hf_distilbertbaseuncased HF_TOKEN=$HF_TOKEN PWD=/home/me",
         "https://example.org:8080/a@b?fold=1&se=2 ssh://git@example.org/a hf://datasets/a/b@main",
         "--private-key ~/.ssh/id GOOGLE_APPLICATION_CREDENTIALS=/etc/a.json PWD=/home/me@lab/a+b",
+        "SSH_KEY=$HOME/.ssh/id_rsa --credentials keys/Project.json --private-key keys/a.pem",
         "--init-token painting --lang-token eng_Latn --token wordpiece --test-pat patient_03",
         "--h5-key temperature850hPa --data-key ImageNet2012train MONITOR_KEY=val_loss",
         "--lambda-secret 0.75 --n-secrets 4 --secret data/hidden --passwords leaked.txt",
