@@ -40,7 +40,8 @@ def is_predictions(file: Path, targets: Sequence[str]) -> bool | None:
     line = _read_head(file).partition(b"\n")[0].decode(errors="replace")
     if not line.startswith(("row,", "file,class,probability")) or "\r" in line:
         return False
-    if line.startswith("row,prediction_0,"):  # this header may be too long to be read
+    # The first header may be too long to be read. The second may be of a run with another target.
+    if line.startswith("row,prediction_0,") or line.count(",") == 1:
         return True
     last_columns = "|".join(
         ["probability", "prediction", *map(re.escape, map(escape_csv_cell, targets))]

@@ -94,6 +94,8 @@ def report(
         # Writing in place would also change every hard link to the file.
         with replace_atomically(target.resolve()) as temporary:
             temporary.write_text(text, "utf-8")
+            if target.exists():  # its owner may have made it private
+                temporary.chmod(target.stat().st_mode)
     except OSError as error:
         raise WriteError(f"{target}: cannot be written: {error.strerror}") from error
     print_escaped(f"\n{escape_to_single_line(summary)}", file=sys.stderr if json else None)

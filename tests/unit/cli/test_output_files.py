@@ -144,6 +144,19 @@ def test_every_output_can_be_written_again():
         assert run(command) == 0, command
 
 
+def test_predictions_of_another_target_are_replaced():
+    Path("predictions.csv").write_text("row,price\n0,1.5\n")
+    assert run("predict runs/a new.csv") == 0
+    assert "price" not in Path("predictions.csv").read_text()
+
+
+def test_a_private_report_stays_private():
+    assert run("report runs/a --out rows.csv") == 0
+    Path("rows.csv").chmod(0o600)
+    assert run("report runs/a --out rows.csv") == 0
+    assert Path("rows.csv").stat().st_mode & 0o777 == 0o600
+
+
 def test_an_older_checkpoint_is_never_taken_for_the_final_model(capsys):
     final = {name: torch.zeros_like(t) for name, t in load_file("runs/a/model.safetensors").items()}
     save_file(final, "runs/a/model.safetensors")
