@@ -87,6 +87,10 @@ class HpctrainError(Exception):
         return redact_output(super().__str__())
 
 
+class RankZeroError(Exception):
+    """The cause of an error copied from rank 0. Its message is the original traceback."""
+
+
 class UsageError(HpctrainError):
     """A command-line option or a function argument is invalid."""
 

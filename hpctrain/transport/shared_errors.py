@@ -9,14 +9,10 @@ from contextlib import suppress
 from functools import reduce
 from typing import Any, TypeVar, cast
 
-from hpctrain.errors import HpctrainError, exception_text
+from hpctrain.errors import HpctrainError, RankZeroError, exception_text
 from hpctrain.transport.communicator import Communicator
 
 Result = TypeVar("Result")
-
-
-class RankZeroError(Exception):
-    """The cause of a copied error. Its message is the traceback of the original."""
 
 
 def run_on_rank_zero(comm: Communicator, work: Callable[[], Result]) -> Result:

@@ -52,7 +52,9 @@ def classify_failure(error: BaseException) -> FailureKind:
         return "permanent"  # SystemExit and KeyboardInterrupt
     chain = list(errors.exception_chain(error))
     if any(map(_is_own_device_error, chain)):
-        return "device"
+        # All ranks raise a copy of rank 0's error, which says nothing about their own nodes.
+        is_copy = any(isinstance(link, errors.RankZeroError) for link in chain)
+        return "lost" if is_copy else "device"
     if isinstance(error, errors.TransientIOError | errors.WriteTimeoutError):
         return "io"
     # Check this before the I/O errors, because a lost peer often shows as a connection error.

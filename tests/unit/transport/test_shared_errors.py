@@ -7,6 +7,7 @@ import json
 import pytest
 
 from hpctrain.runs.lock.lease import FolderLockLostError
+from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.shared_errors import run_on_rank_zero
 from hpctrain.transport.threads import run_threads
 
@@ -41,3 +42,8 @@ def test_a_local_class_arrives_as_its_base_with_the_original_traceback():
     _, copy = catch_on_two_ranks(LocalError("odd"))
     assert type(copy) is ValueError
     assert "in fail" in str(copy.__cause__)
+
+
+def test_a_gpu_error_blames_only_the_node_of_rank_zero():
+    errors = catch_on_two_ranks(RuntimeError("CUDA error: uncorrectable ECC error encountered"))
+    assert [classify_failure(error) for error in errors] == ["device", "lost"]
