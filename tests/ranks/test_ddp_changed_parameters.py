@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -24,13 +27,14 @@ EXCHANGES = {
 }
 
 
-def train(world, out, exchange, change, stop_at=None):
+def train(world, out, exchange, change, stop_at=None, *, kind=torch.optim.AdamW, named=False):
     """Train for three epochs of two steps. The second and the third each begin with a change."""
     net = Net()
     net.body.requires_grad_(change != "wrapped_again")
     model = DistributedDataParallel(net, find_unused_parameters=change == "frozen_inside")
     net.body.requires_grad_(change == "added")
-    optimizer = torch.optim.AdamW(net.head.parameters(), lr=0.01)
+    list_parameters = nn.Module.named_parameters if named else nn.Module.parameters
+    optimizer = kind(list_parameters(net.head), lr=0.01)
     data = dataset(8 * world.size)
     loader = DataLoader(data, 4, sampler=DistributedSampler(data))
     keys = {"loader": loader, "exchange": EXCHANGES[exchange], "comm": world.duplicate()}
@@ -40,7 +44,7 @@ def train(world, out, exchange, change, stop_at=None):
                 loader.sampler.set_epoch(epoch)
                 if epoch:
                     layer = net.body[4 - 2 * epoch].requires_grad_(True)
-                    optimizer.add_param_group({"params": layer.parameters()})
+                    optimizer.add_param_group({"params": list_parameters(layer)})
                     if change == "wrapped_again":
                         model = DistributedDataParallel(net)
                 for x, y in loader:
@@ -67,3 +71,17 @@ def test_a_stop_after_each_step_keeps_the_weights(world, folder, exchange, chang
     for step in range(1, 6):
         assert train(world, folder / "parts", exchange, change, step) is None
     assert torch.equal(train(world, folder / "parts", exchange, change), whole)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch warns while it imports the class
+@pytest.mark.parametrize("optimizer", ["zero", "named"])
+def test_groups_from_several_epochs_are_restored(world, folder, optimizer):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    if optimizer == "named" and torch.__version__ < "2.6":
+        pytest.skip("this torch's optimizers take no names")
+    zero = partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW)
+    options = {"kind": zero} if optimizer == "zero" else {"named": True}
+    job = partial(train, world, exchange="plain", change="added", **options)
+    assert job(folder / "parts", stop_at=5) is None
+    assert torch.equal(job(folder / "parts"), job(folder / "whole"))

@@ -103,8 +103,7 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         """
         named = self._named_parameters()
         for optimizer, index, names in self._missing_param_groups(state):
-            optimizer.add_param_group({"params": [named[name] for name in names]})
-            optimizer.param_groups.insert(index, optimizer.param_groups.pop())
+            _insert_param_group(optimizer, index, [(name, named[name]) for name in names])
         # The settings that each group needs. The state of another optimizer class lacks some.
         needed = [
             [getattr(opt, "defaults", {}).keys() & group.keys() for group in opt.param_groups]
@@ -151,11 +150,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         for optimizer, groups in zip(self.optimizers, added, strict=False):
             present = set(optimizer_params(optimizer))
             n_groups = len(optimizer.param_groups)
-            # ZeRO assigns parameters to ranks in the order in which their groups were added.
-            can_insert = not _is_zero_redundancy_optimizer(optimizer)
             for index, names in groups.items():
                 is_absent = all(name in named and named[name] not in present for name in names)
-                if int(index) >= n_groups or (can_insert and names and is_absent):
+                if int(index) >= n_groups or (names and is_absent):
                     missing.append((optimizer, int(index), names))
                     n_groups += 1
         return missing
@@ -187,6 +184,18 @@ class OptimizerWrapperState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state that an optimizer wrapper keeps beside its inner optimizer's."""
         self._wrapper.load_state_dict(self._wrapper.state_dict() | state)
+
+
+def _insert_param_group(optimizer: Any, index: int, named: list[tuple[str, Tensor]]) -> None:
+    """Add a group of parameters at this index, and add the groups after it anew."""
+    has_names = "param_names" in optimizer.param_groups[0]  # then torch wants them in all groups
+    group = {"params": named if has_names else [parameter for _, parameter in named]}
+    groups = [group, *optimizer.param_groups[index:]]
+    del optimizer.param_groups[index:]
+    if _is_zero_redundancy_optimizer(optimizer):  # a group's shards depend on the groups before it
+        del optimizer.optim.param_groups[index:]
+    for group in groups:
+        optimizer.add_param_group(group)
 
 
 def _is_zero_redundancy_optimizer(optimizer: Any) -> bool:
