@@ -149,6 +149,9 @@ class Exchange:
         """Load a `state()` in which the residuals of some parameters were rolled back. Local."""
         self.load_state(state)
 
+    def inherit_sums(self, previous: Exchange) -> None:
+        """Take the unapplied sums of a closed exchange, which had other parameters. Local."""
+
     def parameter_state(self, position: int) -> dict[str, slice]:
         """Return a parameter's slice of each 1-D tensor in `state()`, except residuals. Local.
 
@@ -236,8 +239,8 @@ def adopt_exchange(built: object) -> Exchange:
     """
     if not isinstance(built, Exchange):
         defaults = Exchange()
-        attributes = ("always_has_residual", "adam_rule", "parameter_without_adam")
-        missing = [name for name in attributes if not hasattr(built, name)]
+        optional = ("always_has_residual", "adam_rule", "parameter_without_adam", "inherit_sums")
+        missing = [name for name in optional if not hasattr(built, name)]
         for name in (*missing, "enable_adam_rule", "note_progress", "borrow_gradient"):
             if hasattr(built, "__dict__"):
                 vars(built)[name] = getattr(defaults, name)

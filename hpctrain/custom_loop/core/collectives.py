@@ -140,7 +140,8 @@ def hash_tensors(tensors: Iterable[Tensor], text: str = "") -> bytes:
     for tensor in tensors:
         host = to_contiguous_cpu(tensor)
         digest.update(f"{host.dtype}{tuple(host.shape)}".encode())
-        digest.update(host.reshape(-1).view(torch.uint8).numpy().data)
+        # A single element counts as contiguous with any stride, such as 0 in a sum's gradient.
+        digest.update(host.as_strided((host.numel(),), (1,)).view(torch.uint8).numpy().data)
     return digest.digest()
 
 

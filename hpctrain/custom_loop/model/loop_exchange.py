@@ -267,8 +267,11 @@ class LoopExchange(ABC):
         pending = [
             p for p, position in self._positions.items() if position in self._rollback.pending
         ]
-        self.exchange.close()
+        previous = self.exchange
+        previous.close()
         build()
+        if self._config.steps_late:
+            self.exchange.inherit_sums(previous)
         if self.has_residual:
             load_error_feedback(self.exchange, self.flat, settled)
             self._rollback.pending.update(self._find_positions(pending))

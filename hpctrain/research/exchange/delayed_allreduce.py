@@ -112,6 +112,20 @@ class DelayedAllreduceExchange(Exchange):
         """Wait for all in-flight all-reduces. Collective."""
         self._wait_for_all_allreduces()
 
+    def inherit_sums(self, previous: Exchange) -> None:
+        """Queue the sums of the exchange that this one replaces, in the new layout. Local."""
+        assert isinstance(previous, DelayedAllreduceExchange)
+        flat, old = self._flat, previous._flat
+        for (old_P, _), unused in zip(previous._in_flight, previous._unused, strict=True):
+            sums = dict(zip(old.parameters, old.views(old_P), strict=True))
+            for position in unused:
+                del sums[old.parameters[position]]
+            sum_P = empty_host_buffer(flat.grads_P.shape, flat.grads_P.dtype, flat.grads_P.device)
+            for parameter, view in zip(flat.parameters, flat.views(sum_P), strict=True):
+                view[...] = sums.get(parameter, 0)
+            self._in_flight.append((sum_P, None))
+            self._unused.append([i for i, p in enumerate(flat.parameters) if p not in sums])
+
     def state(self) -> State:
         """Return the all-reduced gradients that are not applied yet, for a checkpoint. Collective.
 

@@ -82,6 +82,23 @@ def test_an_attached_loop_waits_for_the_first_sum():
     assert first[0] == [False, False, True, True]
 
 
+def test_the_sums_in_flight_outlast_the_unfreezing_of_a_layer():
+    def rank_program(comm):
+        weights = nn.ParameterList(torch.zeros(1) for _ in range(3))
+        weights[2].requires_grad_(False)
+        optimizer = torch.optim.SGD(weights.parameters(), lr=1)
+        with attach(weights, optimizer, Delayed(delay=2), comm):
+            for step in range(7):  # each step's gradient is one digit of a weight
+                weights[2].requires_grad_(step >= 3)
+                used = [weights[0], weights[2]] if step == 2 else weights
+                optimizer.zero_grad()
+                sum(-(10**step) * weight.sum() for weight in used).backward()
+                optimizer.step()
+        return [weight.item() for weight in weights]
+
+    assert run_threads(2, rank_program) == [[11111, 11011, 11000]] * 2
+
+
 def test_a_grad_scaler_is_refused():
     def rank_program(comm):
         model = nn.Linear(3, 2)
