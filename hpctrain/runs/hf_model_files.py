@@ -63,6 +63,12 @@ def has_hf_config(run_folder: Path) -> bool:
     return any((run_folder / PRETRAINED_DIR / name).is_file() for name in _CONFIG_FILES)
 
 
+def has_foreign_files(run_folder: Path) -> bool:
+    """Return True if `save_hf_files` would replace files that it is not known to have written."""
+    names = {path.name for path in run_folder.glob(f"{PRETRAINED_DIR}/*")}
+    return bool(names) and names.isdisjoint((ADAPTER_NAMES_FILE, _PUBLISHED_NAMES_FILE))
+
+
 def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -> None:
     """Save a Hugging Face model's config and preprocessing; do nothing for other models.
 
@@ -138,6 +144,7 @@ def list_hf_files(run_folder: Path) -> list[Path]:
         file.relative_to(saved)
         for file in saved.rglob("*")
         if file.is_file() and file.name not in (ADAPTER_NAMES_FILE, _PUBLISHED_NAMES_FILE)
+        if ".safetensors" not in file.name  # a script may have saved earlier weights there
     ]
     return sorted(files, key=lambda file: (str(file) in _CONFIG_FILES, file))
 

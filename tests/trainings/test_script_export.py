@@ -111,6 +111,20 @@ def test_a_model_of_a_plain_loop_is_exported_too(base, tmp_path):
     assert torch.equal(load_classifier(tmp_path / "export")(TOKENS).logits, model(TOKENS).logits)
 
 
+def test_a_scripts_own_files_in_pretrained_are_neither_deleted_nor_exported(base, tmp_path):
+    model = load_classifier(base)
+    own = tmp_path / "pretrained" / "encoder.pt"
+    own.parent.mkdir()
+    own.touch()
+    save_pretrained_files(tmp_path, [SimpleNamespace(user_model=model)], [], step=5)
+    assert own.exists()
+    run(loop, model, tmp_path / "run")
+    load_classifier(base).save_pretrained(tmp_path / "run" / "pretrained")
+    export(tmp_path / "run", f"{tmp_path}/export/")
+    exported = load_file(tmp_path / "export" / "model.safetensors")
+    assert torch.equal(exported["classifier.bias"], model.classifier.bias)
+
+
 def test_an_adapter_keeps_added_tokens_without_asking_the_hub(base, tmp_path, monkeypatch):
     import peft
 

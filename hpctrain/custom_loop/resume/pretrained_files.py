@@ -33,9 +33,15 @@ def save_pretrained_files(
     if uses_fsdp1(models[0].user_model) or (is_self_sharded and hasattr(module, "peft_config")):
         return
     with temporary_seed(0):  # imports and other libraries must not draw the loop's random numbers
-        from hpctrain.runs.hf_model_files import has_hf_config, save_hf_files
+        from hpctrain.runs.hf_model_files import has_foreign_files, has_hf_config, save_hf_files
 
         if step and has_hf_config(folder):
+            return
+        if has_foreign_files(folder):
+            warn_user(
+                f"warning: {folder}/pretrained holds your own files, so the model's config is not "
+                "saved there. `hpctrain export` needs it for a Hugging Face folder"
+            )
             return
         try:
             save_hf_files(folder, module, preprocessors)
