@@ -11,7 +11,7 @@ from hpctrain.custom_loop.checks.late_creation_check import refuse_late_creation
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
 from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
-from hpctrain.custom_loop.checks.unresumable_state_check import UnresumableStateCheck
+from hpctrain.custom_loop.checks.unresumable_state_check import refuse_additions
 from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.phases import Phase
@@ -28,8 +28,7 @@ class ScriptChecks(LoopListener):
         self._checkpoints = manager.checkpoints
         # A later job is never refused, because the run has work to lose by then.
         is_new_run = manager.lock.run.checkpoint is None
-        may_refuse = is_new_run and not manager.warnings.is_ignored("state")
-        self._unresumable = UnresumableStateCheck(state) if may_refuse else None
+        self._may_refuse = is_new_run and not manager.warnings.is_ignored("state")
         self.untracked = UnsavedStateChecker(state.found, manager.warnings)
         manager.exit_stack.callback(state.found.close)
         manager.exit_stack.callback(self.untracked.close)
@@ -43,7 +42,7 @@ class ScriptChecks(LoopListener):
             loader.watch_pass = partial(warn_of_unsaved_stream_state, warn=loader.warn_by_name)
 
     def on_outer_loop(self, indices: range, *, counts_steps: bool) -> None:
-        if self._unresumable and not self._position.step:
+        if self._may_refuse and not self._position.step:
             refuse_late_creation(indices)
         self.untracked.watch_new_objects()
         if self._checkpoints.phase is not Phase.TRAINING:
@@ -57,8 +56,8 @@ class ScriptChecks(LoopListener):
             self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
 
     def on_first_update(self) -> None:
-        if self._unresumable:
-            self._unresumable.refuse_additions()
+        if self._may_refuse:
+            refuse_additions(self._state, self._checkpoints.setup.list_added_parameters())
         self.untracked.warn_of_lost_state()
         self._state.found.end_resume()
         self.untracked.warn_of_unsaved_objects()

@@ -6,6 +6,8 @@ second job would fail, after the first one has used its time.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from torch import nn
 
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
@@ -16,37 +18,24 @@ from hpctrain.params.module_state import UNSAVED_KEY
 _WAY_OUT = 'If the run is never resumed, pass ignore_warnings=["state"]'
 
 
-class UnresumableStateCheck:
-    """Compares the tracked objects with what they were in `track`. Every method is local.
-
-    Args:
-        state: The objects that the script tracks.
-    """
-
-    def __init__(self, state: ScriptCheckpointState) -> None:
-        self._state = state
-        self._parameters = set(state.named_parameters())
-
-    def refuse_additions(self) -> None:
-        """Raise `UsageError` if the script has added parameters or objects since `track`."""
-        state = self._state
-        plain = (DictAsStateful, AttributesAsStateful)
-        for name, adapter in state.adapters.items():
-            if isinstance(adapter.obj, plain) and UNSAVED_KEY in adapter.state().counters:
-                raise UsageError(
-                    f"{name} holds an object that did not exist when track was called, so a resume "
-                    "would fail. Create the object before track, or keep its state_dict() in its "
-                    f"place. {_WAY_OUT}"
-                )
-        added = [name for name in state.named_parameters() if name not in self._parameters]
-        # A load method of the script's own may add the layers when it restores their count.
-        own = [obj for name, obj in state.objects.items() if name not in state.loaders]
-        if added and not any(map(_has_own_load_method, own)):
+def refuse_additions(state: ScriptCheckpointState, added: Sequence[str]) -> None:
+    """Raise `UsageError` if a tracked object has grown, or parameters were `added`. Local."""
+    plain = (DictAsStateful, AttributesAsStateful)
+    for name, adapter in state.adapters.items():
+        if isinstance(adapter.obj, plain) and UNSAVED_KEY in adapter.state().counters:
             raise UsageError(
-                f"the parameter {added[0].partition('/')[2]} did not exist when track was called, "
-                "so a resume would fail. Add, prune or parametrize all layers before track. "
-                f"{_WAY_OUT}"
+                f"{name} holds an object that did not exist when track was called, so a resume "
+                "would fail. Create the object before track, or keep its state_dict() in its "
+                f"place. {_WAY_OUT}"
             )
+    # A load method of the script's own may add the layers when it restores their count.
+    own = [obj for name, obj in state.objects.items() if name not in state.loaders]
+    if added and not any(map(_has_own_load_method, own)):
+        raise UsageError(
+            f"the parameter {added[0].partition('/')[2]} did not exist when track was called, "
+            "so a resume would fail. Add, prune or parametrize all layers before track. "
+            f"{_WAY_OUT}"
+        )
 
 
 def _has_own_load_method(value: object) -> bool:

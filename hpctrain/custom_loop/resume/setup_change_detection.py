@@ -52,20 +52,28 @@ class InitialSettingsSnapshot:
         """The suffix that pruning adds to parameter names, if a framework callback restores masks.
         """
 
+    def list_added_parameters(self) -> list[str]:
+        """Return the names of the parameters that did not exist when `track` was called."""
+        suffix = self.pruning_suffix
+        known = {name.removesuffix(suffix) for name in self._trainable}
+        return [
+            name
+            for name in self._state.named_parameters()
+            if name.removesuffix(suffix) not in known
+        ]
+
     def checkpoint_entries(self) -> LoopRecord:
         """Return the initial hyperparameters, frozen layers and DDP bucket order for a checkpoint.
 
         Warns if the training loop has added parameters, which a resume would not find.
         """
-        named = self._state.named_parameters()
-        known = {name.removesuffix(self.pruning_suffix) for name in self._trainable}
-        if added := [n for n in named if n.removesuffix(self.pruning_suffix) not in known]:
+        if added := self.list_added_parameters():
             self.warnings.warn(
                 "state",
                 f"the loop has added parameters such as {added[0]}. A resume fails unless the "
                 "script creates them before it calls track",
             )
-        flags = {name: parameter.requires_grad for name, parameter in named.items()}
+        flags = {name: p.requires_grad for name, p in self._state.named_parameters().items()}
         changed = {n: flag for n, flag in flags.items() if flag != self._trainable.get(n, True)}
         return {
             "setup": json.dumps(self._hyperparameters),
