@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -115,7 +115,8 @@ def find_class_names(dataset: Any) -> list[Any]:
     if hasattr(dataset, "classes"):
         return list(dataset.classes)
     if isinstance(dataset, DictToPairDataset):
-        return list(getattr(unwrap_subset(dataset.source), "classes", ()))
+        names = getattr(unwrap_subset(dataset.source), "classes", None)  # it may be their number
+        return list(names) if isinstance(names, Collection) else []
     features = getattr(dataset, "features", None)
     if not isinstance(features, Mapping):
         return []

@@ -88,6 +88,12 @@ def test_class_names_are_taken_from_the_dataset():
     assert (sets.spec.n_outputs, sets.classes) == (4, ["cat", "dog", "owl", "rat"])
 
 
+@pytest.mark.parametrize(("classes", "names"), [(3, []), (None, []), ([*"abc"], [*"abc"])])
+def test_the_attribute_classes_need_not_hold_names(classes, names, monkeypatch):
+    monkeypatch.setattr(Columns, "classes", classes, raising=False)
+    assert list(data().classes) == names
+
+
 def test_images_are_scaled_to_the_range_0_to_1():
     inputs, _ = data(inputs="picture").train.batch(np.arange(2), 0)
     assert inputs.shape == (2, 1, 2, 2)
