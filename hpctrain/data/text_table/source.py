@@ -15,10 +15,7 @@ import numpy as np
 from hpctrain.data.config import TextTable
 from hpctrain.data.loading.named_items import MULTI_LABEL
 from hpctrain.data.required_files import find_required_files
-from hpctrain.data.shared_memory import (
-    ArrayLoadPlan,
-    load_into_shared_memory,
-)
+from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources.tokenizer import vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.text_table.encoder import TextEncoder
@@ -74,6 +71,7 @@ def load_text_table(
         stored = TextFormat(**run.fields) if run.fields else None
         tokenizer, form = prepare_tokenizer(config, model_kind, model_args, stored, run.pretrained)
         key = compute_key(config, files, tokenizer, form) if run.tokens else ""
+        key += str(model_args.get("problem_type", ""))  # It decides how the targets are encoded.
         kept = read_tokens(run.tokens, key, config.classes) if run.tokens else None
         source = _with_task_of_model(config, model_args)
         tokens, facts = kept or tokenize_table(source, files, tokenizer, form)

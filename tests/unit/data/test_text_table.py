@@ -246,3 +246,18 @@ def test_conversations_come_from_parquet_and_validation_groups_them_by_length(mo
     samples = load(models, "gpt", train="t", test="t", messages="m").test
     batches = samples.sort_by_length([np.arange(2), np.arange(2, 4)])
     assert [batch.tolist() for batch in batches] == [[1, 3], [0, 2]]
+
+
+@needs_transformers
+def test_stored_tokens_do_not_outlast_another_problem_type(models):
+    write_jsonl("t", [{"t": "ab", "y": n % 3} for n in range(30)])
+    source = TextTable(train="t", inputs="t", targets="y")
+    run = RunFiles(tokens=Path("tokens.npz"), may_write=True)
+
+    def find_task(**args):
+        args["pretrained_model_name_or_path"] = str(models / "bert")
+        [data] = run_threads(1, lambda comm: load_text_table(source, "m:f", args, comm, run))
+        return data.spec.task
+
+    assert find_task() == "classification"
+    assert find_task(problem_type="regression") == "regression"
