@@ -19,7 +19,7 @@ from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
 from hpctrain.data.file_io import walk_following_links
 from hpctrain.data.sources import categorical_columns as categorical
-from hpctrain.data.sources import image_folder, tabular
+from hpctrain.data.sources import image_folder, table_files, tabular
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
 from hpctrain.data.sources.csv_sniffer import SELECTING_OPTIONS
@@ -136,13 +136,13 @@ def _read_table(
     warned: set[str] = set()
     # The options that select rows or columns were meant for the training file.
     options = {key: value for key, value in config.options.items() if key not in SELECTING_OPTIONS}
-    if tabular.is_csv(path):
+    if table_files.is_csv(path):
         options = prepare_csv(path, options, ColumnUse({*columns, *keep}))
     # The copied columns get their own reader, because they may be model inputs too, and a text such
     # as "NA" must be copied unchanged.
     verbatim = options | {"keep_default_na": False, "na_values": [""]}
-    copies = tabular.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS)
-    for frame in tabular.iter_table_chunks(path, options, words, _TABLE_ROWS):
+    copies = table_files.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS)
+    for frame in table_files.iter_table_chunks(path, options, words, _TABLE_ROWS):
         if missing := [name for name in columns if name not in frame]:
             raise DataError(
                 f"{path}: the run needs the column {missing[0]}, and the file has "

@@ -74,6 +74,8 @@ def prepare_csv(
     layout = csv_sniffer.detect_layout(path, options)
     if len(layout["sep"]) > 1 and layout["sep"] != BLANKS:
         return options  # With a pattern as the separator, pandas knows no quoting.
+    if layout.get("lineterminator", "\n") not in ("\n", "\r"):
+        return options  # The csv module knows no other line ending.
     earlier_limit = csv.field_size_limit(_MAX_CELL_CHARACTERS)
     try:
         with (

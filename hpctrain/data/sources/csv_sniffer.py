@@ -85,12 +85,11 @@ def iter_csv(
 
     options = {key: value for key, value in options.items() if key not in SELECTING_OPTIONS}
     with DecompressingReader(path) as stream, ExitStack() as files:
-        start = b"".join(islice(iter_size_checked_chunks(stream), 1))
 
         def reopen() -> IO[bytes]:
             return files.enter_context(open_decompressed(path))
 
-        kwargs = _choose_options(path, start, reopen, options)
+        kwargs = _choose_options(path, _read_start(path), reopen, options)
         with explain_pandas_errors(path):
             texts = _choose_text_dtypes(reopen(), kwargs, text_columns)
             chunks = pandas.read_csv(reopen(), **kwargs | {"dtype": texts, "chunksize": rows})
@@ -152,9 +151,12 @@ def find_header(path: Path, options: dict[str, Any], names: set[str]) -> dict[st
     first_row = layout.get("skiprows", len(lines))
     if first_row >= len(lines) or (len(sep) > 1 and sep != BLANKS):
         return {}
-    if names <= {*split_header(lines[first_row], sep)}:
+    cells = split_header(lines[first_row], sep)
+    fits_numpy = names <= {*map(clean_name, layout.get("names", ()))}
+    # Below NumPy's header "# 0,1,2", a row may hold the same numbers by chance.
+    if names <= {*cells} and not (fits_numpy and all(map(is_number, cells))):
         return {"skiprows": first_row, "header": 0}
-    if "comment" in options or names <= {*map(clean_name, layout.get("names", ()))}:
+    if "comment" in options or fits_numpy:
         return {}
     for number in reversed(range(first_row)):
         line = lines[number]

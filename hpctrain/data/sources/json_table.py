@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.data.file_io import DecompressingReader, open_decompressed
-from hpctrain.data.sources.categorical_columns import to_unicode_nfc
-from hpctrain.data.sources.csv_sniffer import check_column_count
+from hpctrain.data.sources.csv_sniffer import check_column_count, clean_name
 from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import ConfigError, DataError
 
@@ -45,7 +44,7 @@ def iter_json(
         check_column_count(path, len(names))  # The frame has a cell for every key in every row.
         frame = pandas.DataFrame(chunk, columns=list(names), dtype=object)
         for name in names:
-            if to_unicode_nfc(name.strip()) not in text_columns:
+            if clean_name(name) not in text_columns:
                 frame[name] = frame[name].infer_objects()
         yield frame
 

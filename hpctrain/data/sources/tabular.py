@@ -1,10 +1,10 @@
-"""Loads CSV, JSONL and Parquet tables: column selection, one-hot encoding and standardization."""
+"""Turns a table into a dataset: selects its columns, checks their cells and finds the task."""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import compress
 from pathlib import Path
@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
-from hpctrain.data.file_io import DecompressingReader
 from hpctrain.data.label_type_detection import diagnose_regression_targets, looks_like_id
 from hpctrain.data.non_iid_partition import train_test_split
 from hpctrain.data.required_files import find_required_files
@@ -21,22 +20,14 @@ from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
-from hpctrain.data.sources.csv_sniffer import (
-    MAX_COLUMNS,
-    NAMELESS,
-    SELECTING_OPTIONS,
-    check_column_count,
-    check_no_totals_row,
-    iter_csv,
-    read_csv,
-)
-from hpctrain.data.sources.json_table import is_json, iter_json
+from hpctrain.data.sources.csv_sniffer import MAX_COLUMNS, NAMELESS, SELECTING_OPTIONS
 from hpctrain.data.sources.table_encoding import (
     EncodedColumn,
     check_mean_count,
     list_one_hot_columns,
     write_splits,
 )
+from hpctrain.data.sources.table_files import is_csv, is_parquet, iter_table_chunks, read_dataframe
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -326,120 +317,10 @@ def _read_spellings(
     parts = {}
     for key, frame in frames.items():
         is_text = all(pandas.api.types.is_string_dtype(frame[name]) for name in names)
-        is_spelled = is_text or _is_parquet(files[key])
+        is_spelled = is_text or is_parquet(files[key])
         spelled = frame if is_spelled else read_dataframe(files[key], options[key], names)
         parts[key] = spelled[names]
     return pandas.concat(parts)
-
-
-def _is_parquet(path: Path) -> bool:
-    """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
-    if not path.is_dir():
-        # A CSV header could also begin with Parquet's magic bytes PAR1, so require a binary byte
-        # after them.
-        with DecompressingReader(path) as stream:
-            return bool(re.match(rb"PAR1[^ -~\t\r\n]", stream.read(5)))
-    parts = (file for file in path.rglob("[!._]*") if file.is_file())
-    if not any(map(_is_parquet, parts)):
-        raise DataError(f"{path}: is a folder without Parquet files; name a CSV or Parquet file")
-    return True
-
-
-def is_csv(path: Path) -> bool:
-    """Return True for a table that is neither Parquet nor JSON."""
-    return not _is_parquet(path) and not is_json(path)
-
-
-def read_dataframe(path: Path, options: dict[str, Any], text_columns: Collection[str] = ()) -> Any:
-    """Read a whole table into a DataFrame with stripped, NFC-normalized column names."""
-    import pandas
-
-    if is_csv(path):
-        frame = read_csv(path, options, text_columns)
-        # The check for a totals row needs numeric columns, so skip it when columns are read as
-        # text.
-        if not text_columns and "nrows" not in options:
-            check_no_totals_row(path, frame)
-    elif not _is_parquet(path):
-        if unknown := sorted(options.keys() - {"encoding"}):
-            raise ConfigError(f"data.options: {path} is JSON, and takes no {unknown[0]}; remove it")
-        [frame] = iter_json(path, options.get("encoding"), text_columns, rows=None)
-        frame = frame.dropna(how="all")
-    else:
-        try:
-            if "columns" not in options:
-                check_column_count(path, _count_parquet_columns(path))
-            frame = pandas.read_parquet(path, **options)
-        except ImportError:
-            raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
-        except TypeError as error:
-            raise ConfigError(
-                f"data.options were rejected by pandas.read_parquet: {error}"
-            ) from None
-        except (ValueError, OSError, NotImplementedError) as error:
-            raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
-        if all(frame.index.names):  # other programs see a named index as a column
-            frame = frame.reset_index()
-    return _clean_column_names(path, frame.reset_index(drop=True))
-
-
-def iter_table_chunks(
-    path: Path, options: dict[str, Any], text_columns: Collection[str], rows: int
-) -> Iterator[Any]:
-    """Yield a table as DataFrames of up to `rows` rows, numbered from 1. Local.
-
-    Args:
-        path: The table.
-        options: The value of `data.options`; Parquet needs none of them here.
-        text_columns: The columns of a CSV file that stay text, even if they look like numbers.
-        rows: The number of rows per chunk. Empty rows are numbered, but not yielded.
-
-    Raises the errors of `load_tabular_dataset`.
-    """
-    start = 1
-    if _is_parquet(path):
-        frames = _iter_parquet(path, rows)
-    elif is_json(path):
-        frames = iter_json(path, options.get("encoding"), text_columns, rows)
-    else:
-        frames = iter_csv(path, options, text_columns, rows)
-    for frame in frames:
-        frame.index = range(start, start + len(frame))
-        start += len(frame)
-        yield _clean_column_names(path, frame.dropna(how="all"))
-
-
-def _count_parquet_columns(path: Path) -> int:
-    """Return the number of columns in a Parquet table's schema, without reading its rows."""
-    from pyarrow import dataset
-
-    names = dataset.dataset(path, partitioning="hive").schema.names
-    return sum(not name.startswith("__index_level_") for name in names)  # pandas' unnamed index
-
-
-def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
-    try:
-        from pyarrow import dataset
-
-        batches = dataset.dataset(path, partitioning="hive").to_batches(
-            batch_size=rows, batch_readahead=1, fragment_readahead=1
-        )
-        # `integer_object_nulls` keeps an empty cell from turning a batch's integers into floats.
-        for batch in batches:
-            yield batch.to_pandas(ignore_metadata=True, integer_object_nulls=True)
-    except ImportError:
-        raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
-    except (ValueError, OSError, NotImplementedError) as error:
-        raise DataError(f"{path}: cannot be read as Parquet: {error}") from None
-
-
-def _clean_column_names(path: Path, frame: Any) -> Any:
-    """Strip the names of a DataFrame's columns, normalize them to NFC, and refuse duplicates."""
-    check_column_count(path, len(frame.columns))
-    frame.columns = [to_unicode_nfc(str(name).strip()) for name in frame.columns]
-    if len(twice := frame.columns[frame.columns.duplicated()]):
-        raise DataError(f"{path}: has two columns with the name {twice[0]}; rename one")
-    return frame
 
 
 def _select_columns(
@@ -531,10 +412,10 @@ def _find_infinite_cells(data: Any) -> Any:
 def _cell_text_lengths(path: Path, column: Any) -> Any:
     """Return the number of characters in each cell of a table column.
 
-    A Parquet column of lists, structures or images raises `DataError`.
+    A column with lists, structures or images, as JSON or Parquet may hold, raises `DataError`.
     """
     with suppress(UnicodeDecodeError):
-        if not any(isinstance(cell, np.ndarray | dict) for cell in column.dropna().iloc[:1]):
+        if column.dtype != object or {*map(type, column)}.isdisjoint((list, dict, np.ndarray)):
             return column.astype(str).str.strip().str.len()
     raise DataError(
         f"{path}: {column.name} holds lists or binary data, not a number or a text in each row; "

@@ -13,7 +13,7 @@ import numpy as np
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
 from hpctrain.data.sources.csv_sniffer import SEPARATORS, read_first_lines, split_header
-from hpctrain.data.sources.tabular import is_csv, iter_table_chunks, read_dataframe
+from hpctrain.data.sources.table_files import is_csv, iter_table_chunks, read_dataframe
 from hpctrain.data.text_table.chat import Conversation
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.units import join_truncated

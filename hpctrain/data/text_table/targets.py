@@ -15,7 +15,8 @@ import numpy as np
 
 from hpctrain.data.config import NamedColumns, TextTable
 from hpctrain.data.sources.categorical_columns import describe_similar_spellings, match_categories
-from hpctrain.data.sources.tabular import encode_targets, is_csv, number_format_hint, split_rows
+from hpctrain.data.sources.table_files import is_csv
+from hpctrain.data.sources.tabular import encode_targets, number_format_hint, split_rows
 from hpctrain.data.text_table.rows import (
     find_empty_cells,
     iter_frames,

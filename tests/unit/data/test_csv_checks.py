@@ -12,7 +12,7 @@ import pytest
 import hpctrain
 from hpctrain.config.loader import load_config
 from hpctrain.data import NamedColumns
-from hpctrain.data.sources import tabular
+from hpctrain.data.sources import table_files, tabular
 from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
 from hpctrain.data.text_table.rows import iter_frames
 from hpctrain.errors import DataError
@@ -31,7 +31,7 @@ def _folder(tmp_path, monkeypatch):
 def read(text, named, left_out=(), **options):
     FILE.write_text(text)
     options = prepare_csv(FILE, options, ColumnUse(named, left_out, takes_others=True))
-    return tabular.read_dataframe(FILE, options | {"nrows": 1000}).to_dict("list")
+    return table_files.read_dataframe(FILE, options | {"nrows": 1000}).to_dict("list")
 
 
 def read_texts(text, names, **options):
@@ -62,6 +62,14 @@ def test_a_comment_that_lists_the_names_is_not_the_header():
 def test_the_header_of_numpy_loses_its_number_sign():
     assert read("# x y\n1 2\n3 4\n", ["y"]) == {"x": [1, 3], "y": [2, 4]}
     assert read("# x y\nnan 2\n3 4\n", ["y"])["y"] == [2, 4]
+
+
+def test_a_row_that_holds_the_names_of_numpy_is_not_the_header():
+    assert read("# 0,1,2\n2,0,7\n3,4,5\n", ["2"]) == {"0": [2, 3], "1": [0, 4], "2": [7, 5]}
+
+
+def test_rows_with_another_line_terminator_are_no_repeated_names():
+    assert read("x,y~1,2~1,2~", ["y"], lineterminator="~") == {"x": [1, 1], "y": [2, 2]}
 
 
 @pytest.mark.parametrize("first", ["#1,2,3", ",2,"])

@@ -327,6 +327,15 @@ def test_a_partitioned_parquet_folder_is_read(tmp_path):
     assert unscaled_rows(load(fields)) == pytest.approx(frame.to_numpy(), rel=1e-5)
 
 
+@pytest.mark.parametrize("cell", [["cat", "dog"], {"cat": 1}])
+@pytest.mark.parametrize("targets", ["tag", "price"])
+def test_a_list_or_an_object_in_any_json_row_is_no_category(cell, targets, tmp_path):
+    frame = pandas.DataFrame({"tag": ["cat", "dog", cell] * 9, "price": range(27)})
+    frame.to_json(tmp_path / "t.jsonl", orient="records", lines=True)
+    with pytest.raises(DataError, match="tag holds lists"):
+        load(NamedColumns(train=str(tmp_path / "t.jsonl"), targets=targets))
+
+
 @pytest.mark.parametrize("cell", [[1, 2], {"a": 1}, b"\xff"])
 def test_parquet_cells_with_lists_or_binary_data_are_refused(cell, tmp_path):
     pytest.importorskip("pyarrow")
