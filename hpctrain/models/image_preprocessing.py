@@ -41,8 +41,9 @@ def find_image_preprocessing(
         return {}
     model = models[0]
     keys = [] if data.mean else ["mean", "std"]
+    config = getattr(model.config, "vision_config", model.config)
     # A user's own module may have been built for the default size.
-    is_sized = model is unwrap_peft(module) and hasattr(_vision_config(model), "image_size")
+    is_sized = model is unwrap_peft(module) and hasattr(config, "image_size")
     if is_sized and isinstance(data, ImageFolder) and "side" not in data.model_fields_set:
         keys.append("side")
     if not keys:
@@ -54,10 +55,6 @@ def find_image_preprocessing(
 def _has_loaded_weights(model: Any) -> bool:
     loaded = any(hasattr(parameter, "_is_hf_initialized") for parameter in model.parameters())
     return loaded and bool(model.name_or_path)
-
-
-def _vision_config(model: Any) -> Any:
-    return getattr(model.config, "vision_config", model.config)
 
 
 def _inspect(model: Any, args: dict[str, Any], channels: int, keys: list[str]) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from hpctrain.data.loading.named_items import (
 )
 from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import DataSets, Spec
+from hpctrain.data.value_summary import spread_rows
 from hpctrain.errors import ConfigError
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
 from hpctrain.models.model_loss import is_decoder, shifts_labels
@@ -274,11 +275,6 @@ def _choose_pad_token(model: Any) -> int:
     return int(np.ravel(token)[0])
 
 
-def _spread_rows(n_items: int, count: int) -> np.ndarray:
-    """Return up to `count` evenly spaced indices, with the first and the last."""
-    return np.linspace(0, n_items - 1, min(count, n_items)).astype(np.int64)
-
-
 def _find_common_length(arguments: ModelArguments, *splits: TorchDatasetAdapter) -> int:
     """Return the length of the longest text if the lengths differ, and else 0.
 
@@ -288,7 +284,7 @@ def _find_common_length(arguments: ModelArguments, *splits: TorchDatasetAdapter)
 
     def read_lengths(count: int | None) -> Iterator[int]:
         for split in splits:
-            for row in split.rows[_spread_rows(len(split), count or len(split))].tolist():
+            for row in split.rows[spread_rows(len(split), count or len(split))].tolist():
                 yield len(arguments.select(split.dataset[row]).get("input_ids", ()))
 
     return max(read_lengths(None)) if len(set(read_lengths(_TRIAL_ITEMS))) > 1 else 0
@@ -324,14 +320,14 @@ def _has_unshifted_targets(data: DataSets) -> bool:
     if tokens.shape != targets.shape or ((targets != tokens) & (targets != ignored)).any():
         return False
     train: Any = data.train
-    rows = _spread_rows(len(train.dataset), _TRIAL_ITEMS).tolist()
+    rows = spread_rows(len(train.dataset), _TRIAL_ITEMS).tolist()
     pairs = [train.reader.read_batch(train.dataset, [row]) for row in rows]
     return _find_shift(pairs, ignored) == 0
 
 
 def _check_named_labels(model: Any, samples: TorchDatasetAdapter) -> None:
     """Read some items, and raise ConfigError if a decoder would shift their labels wrongly."""
-    rows = samples.rows[_spread_rows(len(samples), _TRIAL_ITEMS)].tolist()
+    rows = samples.rows[spread_rows(len(samples), _TRIAL_ITEMS)].tolist()
     inputs: list[Any] = [samples.reader.read_batch(samples.dataset, [row])[0] for row in rows]
     batches = [batch.tree for batch in inputs]
     if not (is_decoder(model) and batches[0].keys() >= {"input_ids", "labels"}):
@@ -370,7 +366,7 @@ def _drops_needed_mask(model: Any, dataset: Any) -> bool:
         return False
     has_causal_layers = any(getattr(layer, "is_causal", False) for layer in model.modules())
     is_causal = is_decoder(model) or (has_causal_layers and not model.config.is_encoder_decoder)
-    for row in _spread_rows(len(dataset), _MASK_TRIAL_ITEMS).tolist():
+    for row in spread_rows(len(dataset), _MASK_TRIAL_ITEMS).tolist():
         mask_T = np.asarray(dataset.source[row]["attention_mask"]).astype(int)
         # Causal attention never sees the padding that follows a text.
         if (np.diff(mask_T) > 0).any() if is_causal else not mask_T.all():

@@ -9,13 +9,11 @@ from typing import TYPE_CHECKING, ClassVar
 import numpy as np
 import torch
 
+from hpctrain.data.loading.named_items import IGNORED_LABEL
 from hpctrain.data.loading.nested_batch import NestedBatch
 
 if TYPE_CHECKING:
     from hpctrain.data.text_table.text_format import TextFormat
-
-_IGNORED = -100
-"""The label that Transformers leaves out of a loss."""
 
 
 @dataclass(frozen=True)
@@ -80,10 +78,11 @@ class TokenRows:
         if form.has_token_types:
             inputs["token_type_ids"] = _pad(self.marks_T, lengths_N, 0, left)
         elif form.job == "chat" and not for_generate:
-            inputs["labels"] = _pad(np.where(self.marks_T, tokens_T, _IGNORED), lengths_N, _IGNORED)
+            labels_T = np.where(self.marks_T, tokens_T, IGNORED_LABEL)
+            inputs["labels"] = _pad(labels_T, lengths_N, IGNORED_LABEL)
         elif form.job == "text_to_text" and not for_generate:
             answer_lengths_N = self.count_marks()
-            inputs["labels"] = _pad(tokens_T[self.marks_T == 1], answer_lengths_N, _IGNORED)
+            inputs["labels"] = _pad(tokens_T[self.marks_T == 1], answer_lengths_N, IGNORED_LABEL)
             prompt_T = tokens_T[self.marks_T == 0]
             lengths_N = lengths_N - answer_lengths_N
         return {
