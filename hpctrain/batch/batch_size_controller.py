@@ -21,6 +21,7 @@ import torch
 from hpctrain.batch import BatchConfig, BatchPolicy, Decision, PolicyInputs, StepTimes
 from hpctrain.batch.config import DEFAULT_DELTA
 from hpctrain.batch.diversity_policy import permitted_batch_size
+from hpctrain.batch.fixed_batch_size import FixedBatchPolicy
 from hpctrain.batch.lr_schedule import LrConfig, adascale_lr_factor
 from hpctrain.batch.policy import LOSS_HISTORY_LENGTH
 from hpctrain.batch.step_time_model import StepTimeEstimator
@@ -121,6 +122,8 @@ class BatchController:
         self._previous_sums = SummedStepStats()
         self._losses: deque[tuple[int, float]] = deque(maxlen=LOSS_HISTORY_LENGTH)
         self._fixed_times: StepTimes | None = None
+        is_fixed = type(policy) is FixedBatchPolicy
+        self._constant_decision = Decision(config.batch_global) if is_fixed else None
 
         # For policies that decide from a whole epoch, such as DiveBatch.
         self._epoch_diversity = epoch_diversity
@@ -283,8 +286,8 @@ class BatchController:
         if epoch_ended or self._decision_outdated:
             return True
         if not self._uses_measurements:
-            # Without measurements a query is cheap, so the policy is asked at every step.
-            return True
+            # Without measurements, a policy may change the batch size at any step.
+            return self._decision != self._constant_decision
         return step % self._config.check_every == 0
 
     @property

@@ -18,7 +18,7 @@ from hpctrain.control import slow_node_detection
 from hpctrain.control.loss_spike_detection import HighLoss, LossSpikeDetector, LossSpikeReporter
 from hpctrain.control.slow_node_detection import RankSpeed, SlowNodeDetector, SpeedWindow
 from hpctrain.transport import profile_marks
-from hpctrain.transport.communicator import Communicator
+from hpctrain.transport.communicator import AsyncMailbox, Communicator
 
 _SPEED = 0
 _HIGH_LOSS = 1
@@ -44,16 +44,19 @@ class AnomalyMonitor:
         self._losses = LossSpikeDetector()
         self._slow_nodes = SlowNodeDetector(comm.topology)
         self._spikes = LossSpikeReporter(comm.topology)
-        self._core_waits = _CoreWaitClock()
+        self._core_waits = _CoreWaitClock() if comm.size > 1 else None
+        """None for a single rank, whose speed is compared with no other."""
         self._waited_before_s = self._waited_s = 0.0
 
     def begin_own_work(self) -> None:
         """Start measuring how long this rank waits for a CPU core during a step. Local."""
-        self._waited_before_s = self._core_waits.total_s()
+        if self._core_waits:
+            self._waited_before_s = self._core_waits.total_s()
 
     def end_own_work(self) -> None:
         """Stop measuring the wait for a CPU core. A step's last call takes effect. Local."""
-        self._waited_s = self._core_waits.total_s() - self._waited_before_s
+        if self._core_waits:
+            self._waited_s = self._core_waits.total_s() - self._waited_before_s
 
     def record_loss(self, step: int, loss: float, samples: float) -> None:
         """Check this rank's mean loss over the `samples` samples of a step. Local."""
@@ -69,19 +72,23 @@ class AnomalyMonitor:
         """
         if profile_marks.distorts_times:
             own_s = None
+        if self._mailbox:
+            self._compare_speeds(self._mailbox, own_s, samples)
+        for warning in self._spikes.collect_warnings():
+            self._warn(warning)
+
+    def _compare_speeds(self, mailbox: AsyncMailbox, own_s: float | None, samples: float) -> None:
         speed = None if own_s is None else RankSpeed(own_s, own_s - self._waited_s, samples)
         if medians := self._window.add_step(speed):
             self._send(_SPEED, *medians, self._losses.largest_rise)
         if self._rank != 0:
             return
-        self._receive(self._mailbox.poll() if self._mailbox else [])
+        self._receive(mailbox.poll())
         window_steps = slow_node_detection.WINDOW_STEPS
         # Compare the speeds a few steps after a window's end, so that the other ranks' messages
         # have had time to arrive.
         is_due = self._window.n_steps % window_steps == window_steps // 5
         if is_due and (warning := self._slow_nodes.find_warning()):
-            self._warn(warning)
-        for warning in self._spikes.collect_warnings():
             self._warn(warning)
 
     def flush(self, *, collective: bool) -> None:
@@ -128,6 +135,5 @@ class _CoreWaitClock:
         if self._file is not None:
             with contextlib.suppress(OSError):  # the thread may have ended
                 # The file is one short line: the time running, the time waiting, and a count.
-                _, waiting_ns, *_ = os.pread(self._file, 128, 0).split()
-                self._total_ns = int(waiting_ns)
+                self._total_ns = int(os.pread(self._file, 128, 0).split()[1])
         return self._total_ns / 1e9

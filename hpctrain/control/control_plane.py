@@ -197,12 +197,10 @@ class ControlPlane:
         self._local_maxima = maxima
         # A replica's ranks must read the all-reduce over all ranks at the same step, so each tells
         # the others whether it is still waiting for it.
-        pending = (
-            self.asynchronous
-            and self._world_message.has_pending_allreduce
-            and not self._world_message.test()
-        )
-        self._replica_message.start(sums, replace(maxima, pending=float(pending)))
+        message = self._world_message
+        if self.asynchronous and message.has_pending_allreduce and not message.test():
+            maxima = replace(maxima, pending=1.0)
+        self._replica_message.start(sums, maxima)
 
     def wait_for_replica_sums(self) -> tuple[SummedStepStats, SummedStepStats]:
         """Wait for the all-reduce of this step's loss and sample counts.

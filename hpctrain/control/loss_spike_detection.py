@@ -14,10 +14,11 @@ Every rank judges its own losses, and rank 0 combines the findings. Nothing here
 from __future__ import annotations
 
 import math
+import operator
 from collections import deque
+from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
-
-import numpy as np
 
 from hpctrain.transport.topology import Topology, format_ranks
 
@@ -57,7 +58,9 @@ class LossSpikeDetector:
 
     def __init__(self) -> None:
         self.largest_rise = 0.0
-        self._history: deque[tuple[float, float]] = deque(maxlen=HISTORY_STEPS)
+        self._losses: deque[float] = deque(maxlen=HISTORY_STEPS)
+        self._logarithms: deque[float] = deque(maxlen=HISTORY_STEPS)
+        self._samples: deque[float] = deque(maxlen=HISTORY_STEPS)
         self._n_losses = 0
         self._uses_logarithm = True
         self._mean = 0.0
@@ -74,7 +77,9 @@ class LossSpikeDetector:
         if samples <= 0 or not math.isfinite(loss):
             return None
         high = self._judge(step, loss, samples) if self._n_losses >= MIN_HISTORY_STEPS else None
-        self._history.append((loss, samples))
+        self._losses.append(loss)
+        self._logarithms.append(math.log(max(loss, _TINY_LOSS)))
+        self._samples.append(samples)
         self._n_losses += 1
         if self._n_losses % _REFRESH_STEPS == 0:
             self._refresh_statistics()
@@ -97,17 +102,23 @@ class LossSpikeDetector:
         return HighLoss(step, loss, self._mean, is_spike) if is_high else None
 
     def _refresh_statistics(self) -> None:
-        losses, samples = np.array(self._history).T
-        self._uses_logarithm = bool(losses.min() >= 0)
-        values = np.log(np.maximum(losses, _TINY_LOSS)) if self._uses_logarithm else losses
-        self._mean = float(losses.mean())
-        self._center = float(values.mean())
-        self._usual_samples = float(samples.mean())
+        losses = self._losses
+        count = len(losses)
+        self._uses_logarithm = min(losses) >= 0
+        values = self._logarithms if self._uses_logarithm else losses
+        self._mean = sum(losses) / count
+        self._center = sum(values) / count
+        self._usual_samples = sum(self._samples) / count
         # Two independent normal values differ by 2 / sqrt(pi) deviations on average.
-        self._deviation = float(np.abs(np.diff(values)).mean()) * math.sqrt(math.pi) / 2
+        self._deviation = sum(map(abs, _rises(values))) / (count - 1) * math.sqrt(math.pi) / 2
         if self._n_losses == MIN_HISTORY_STEPS:
             # No loss has been judged yet, so start from half the largest rise between two steps.
-            self.largest_rise = float(np.diff(losses).max(initial=0.0)) / 2
+            self.largest_rise = max(0.0, *_rises(losses)) / 2
+
+
+def _rises(values: deque[float]) -> Iterator[float]:
+    """Yield the amount by which each value exceeds the one before it."""
+    return map(operator.sub, islice(values, 1, None), values)
 
 
 class LossSpikeReporter:

@@ -52,10 +52,10 @@ class InMemoryArrayDataset:
     def read_raw_batch(self, indices: np.ndarray, epoch: int) -> tuple[Tensor, Tensor]:
         import torch  # not at the top: `hpctrain check` must run without torch
 
-        inputs = np.take(self.inputs, indices, axis=0)
+        inputs = self.inputs.take(indices, axis=0)
         if self.augment_seed is not None:
             inputs = random_crop_and_flip(inputs, self.augment_seed, epoch, indices)
-        targets = np.take(self.targets, indices, axis=0)
+        targets = self.targets.take(indices, axis=0)
         dtype = np.float32 if targets.dtype.kind == "f" else np.int64
         return torch.from_numpy(inputs), torch.from_numpy(targets.astype(dtype, copy=False))
 

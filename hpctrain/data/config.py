@@ -45,7 +45,9 @@ class Source(Table):
     count toward the run's length and its schedule, so an epoch keeps its size.
     """
     prefetch: int = Field(default=1, ge=0, le=64)
-    """Number of batches that a background thread prefetches; 0 = none."""
+    """Number of batches that a background thread prefetches; 0 = none. A CPU run reads batches of
+    up to 64 KiB directly if the data are in memory.
+    """
     limit_train: int | None = Field(default=None, ge=1)
     """Use only the first N training samples, for short runs. With kind = "images", some samples of
     each class are kept.

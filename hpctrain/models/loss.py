@@ -62,6 +62,7 @@ def per_sample_loss(
     inputs: BatchData,
     targets: BatchData,
     *,
+    dtype: torch.dtype | None = None,
     compiles: bool = False,
     on_errors: OnErrors | None = None,
     on_terms: OnTerms | None = None,
@@ -78,6 +79,7 @@ def per_sample_loss(
         targets: int64 (B,) for classification, int64 (B, T) for language, float (B, ...) with
             n_outputs values each for regression. With `spec.many_labels` they are int64 (B, ...),
             and the model's outputs are (B, classes, ...).
+        dtype: The result of `parameter_dtype`, if the caller has it.
         compiles: Compile the per-token or per-pixel loss with `torch.compile`. It then reads the
             outputs in their own dtype and allocates nothing of their size except the gradient.
         on_errors: Receives a regression's errors (B, n_outputs), which are 0 at gaps, and targets.
@@ -92,8 +94,8 @@ def per_sample_loss(
     Raises:
         ConfigError: The model's outputs have the wrong shape.
     """
-    dtype = parameter_dtype(module)
-    inputs = cast_inputs(inputs, module)
+    dtype = dtype or parameter_dtype(module)
+    inputs = cast_inputs(inputs, module, dtype)
     if (custom_loss := getattr(module, "per_sample_loss", None)) is not None:
         args = custom_loss_args(inputs, targets)
         returned = custom_loss(*args)
@@ -146,7 +148,7 @@ def per_sample_loss(
         if on_errors:
             on_errors(error_BK, targets)
         loss_B = error_BK.square().sum(1) / 2
-        return loss_B, torch.full_like(error_BK[:, 0].detach(), torch.nan)  # there is no accuracy
+        return loss_B, torch.full_like(loss_B, torch.nan)  # there is no accuracy
     if spec.n_outputs == 2 and outputs.shape == (len(inputs), 1):
         logit_B = outputs[:, 0]
         loss_B = F.binary_cross_entropy_with_logits(logit_B, targets.to(dtype), reduction="none")
@@ -293,12 +295,12 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
     return torch.promote_types(first, torch.float32) if find_frozen_base(module) else first
 
 
-def cast_inputs(part: BatchData, module: nn.Module) -> BatchData:
+def cast_inputs(part: BatchData, module: nn.Module, dtype: torch.dtype | None = None) -> BatchData:
     """Cast the floating-point tensors of a possibly nested batch to the module's precision.
 
     A batch that is one complex tensor is cast too, if the module has complex tensors.
     """
-    dtype = parameter_dtype(module)
+    dtype = dtype or parameter_dtype(module)
     if isinstance(part, NestedBatch):
         return part.promote_float_dtype(dtype)
     if part.is_complex() and find_complex_tensors(module):

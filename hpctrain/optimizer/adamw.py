@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.optim.adamw import adamw
@@ -44,11 +43,11 @@ class AdamWOptimizer(Optimizer):
         # Biases and normalization weights do not decay.
         self._decays = [weight_decay if len(shape) >= 2 else 0.0 for shape in flat.shapes]
         self._groups: list[_FusedAdamWGroup] = []
-        self._grouped_missed: np.ndarray | None = None
+        self._grouped_missed = b""
         """The parameters' missed updates at the time when the kernel groups were built."""
 
     def _apply_update(self, lr: float, batch: int | None) -> None:
-        if self._grouped_missed is None or not np.array_equal(self._grouped_missed, self._missed):
+        if self._grouped_missed != self._missed.tobytes():
             self._group_params_for_fused_call()
         for group in self._groups:
             updates = self._updates - group.missed
@@ -134,7 +133,7 @@ class AdamWOptimizer(Optimizer):
     def _group_params_for_fused_call(self) -> None:
         """Group the parameters by weight decay and update count, one fused AdamW call per group."""
         flat = self._flat
-        self._grouped_missed = self._missed.copy()
+        self._grouped_missed = self._missed.tobytes()
         missed_updates, missed_samples = self._missed.tolist()
         keys = list(zip(self._decays, missed_updates, missed_samples, strict=True))
         runs = _merge_adjacent_params(flat, keys)

@@ -165,6 +165,9 @@ class Optimizer(ABC):
         All are updated first. The unused ones, which weight decay and momentum moved, are then
         restored together with their optimizer state.
         """
+        if not unreached:
+            self._apply_update(lr, batch)
+            return
         regions = [self._flat.slices[position] for position in unreached]
         owned = [pair for region in regions for pair in self._local_shard_slices(region)]
         parts = [self._flat.params_P[in_flat] for in_flat, _ in owned]

@@ -360,7 +360,6 @@ class FlatModel:
         self._make_gradient_views()
         self.attach_gradients()
 
-    @torch.no_grad()
     def adopt_parameters(self) -> None:
         """Make all parameters views of the flat parameter vector again, after `p.data = ...`.
 
@@ -389,7 +388,7 @@ class FlatModel:
             p.clone() if self.has_bfloat16 or p.data_ptr() in addresses else p for _, p, _ in moved
         ]
         for (_, p, view), value in zip(moved, values, strict=True):
-            view.copy_(value)
+            view.copy_(value.detach())
             p.data = view
 
     @contextmanager

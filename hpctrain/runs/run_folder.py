@@ -133,12 +133,17 @@ class RunFolder:
         except OSError as error:
             raise make_write_error(self.config, error) from None
 
+    @property
+    def is_status_due(self) -> bool:
+        """True if `update_status` would write now."""
+        return time.monotonic() - self._last_update_s >= _STATUS_EVERY_S
+
     def update_status(self, step: int, samples: int, epoch: float, at_once: bool = False) -> None:
         """Write the current progress to status.json, at most every 5 s. Rank 0 only.
 
         A full disk is logged and does not end the run. `checkpoint.on_error` decides that.
         """
-        if at_once or time.monotonic() - self._last_update_s >= _STATUS_EVERY_S:
+        if at_once or self.is_status_due:
             self._queue_status_write(
                 self._make_status("running", step, samples, epoch, exit_code=None)
             )

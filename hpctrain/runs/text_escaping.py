@@ -7,7 +7,7 @@ import re
 from hpctrain.errors import escape_control_chars
 
 # The four escaped characters are the full-width forms of =, +, - and @.
-_FORMULA_START = re.compile(r"(^|;)(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
+_FORMULA_START = re.compile(r";(?=[\s\"]*[=+\-@\uff1d\uff0b\uff0d\uff20])")
 """Matches where a spreadsheet would start a formula. In many locales it splits lines at `;`."""
 
 
@@ -24,4 +24,4 @@ def escape_csv_cell(text: str) -> str:
 
     For example, `=1+1` becomes `'=1+1`.
     """
-    return _FORMULA_START.sub(r"\1'", escape_to_single_line(text))
+    return _FORMULA_START.sub(";'", f";{escape_to_single_line(text)}")[1:]

@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
@@ -35,7 +35,7 @@ from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.trainer.step_logger import StepLogger
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.transport import profile_marks
-from hpctrain.transport.control_allreduce import MaxReducedFlags
+from hpctrain.transport.control_allreduce import MaxReducedFlags, SummedStepStats
 
 
 class StepRunner(ABC):
@@ -52,6 +52,7 @@ class StepRunner(ABC):
         self._step_logger = StepLogger(ctx)
         self._created_s = time.monotonic()
         self._has_own_loss = hasattr(ctx.flat.module, "per_sample_loss")
+        self._has_token_loss = is_loss_per_token_or_pixel(ctx.flat.module, ctx.spec)
         self._needs_grad_norm = ctx.device.type == "cuda" and ctx.config.exchange.exact
         """True if only the norm of the reduced gradient reveals inf and NaN in it."""
 
@@ -84,6 +85,28 @@ class StepRunner(ABC):
         """
         return ReducedStepStats()
 
+    def _normalize_by_token_count(self, batch: RankBatch) -> RankBatch:
+        """Scale the loss so that it is a mean over the unmasked tokens or pixels of all ranks.
+
+        Samples and ranks have different numbers of them. Scaling each sample's summed loss by
+        samples / tokens turns the mean over samples, which all other code takes, into the mean
+        over tokens. Collective over the replica for such losses, otherwise local.
+        """
+        if not self._has_token_loss:
+            return batch
+        ctx = self._ctx
+        module = ctx.flat.module
+        micro = batch.micro_batches
+        n_targets = 0.0
+        if micro:  # a rank without samples still takes part in the all-reduce
+            for inputs, targets in micro.host_batches():
+                n_targets += count_loss_targets(module, ctx.spec, inputs, targets)
+        total = np.array([n_targets])
+        ctx.replicas.replica_comm.allreduce(total)
+        if not total[0]:
+            return replace(batch, scale=0.0)
+        return replace(batch, scale=batch.batch_replica / total[0])
+
     def _forward_backward(self, batch: RankBatch, lr: float) -> None:
         """Run forward and backward on this rank's micro-batches, accumulating their gradients.
 
@@ -112,10 +135,9 @@ class StepRunner(ABC):
                     ctx.exchange.arm(lr)
                 losses.append(_backward_micro_batch(ctx, inputs, targets, batch, logs_terms=True))
         ctx.flat.end_accumulation()
-        if losses:
-            loss_sums = torch.stack(losses).sum(0)
-        else:
-            loss_sums = ctx.flat.grads_P.new_zeros(2).double()  # no loss, no correct answer
+        if not losses:
+            losses.append(ctx.flat.grads_P.new_zeros(2).double())  # no loss, no correct answer
+        loss_sums = torch.stack(losses).sum(0) if len(losses) > 1 else losses[0]
         if ctx.loss_terms.is_first_step:
             self._agree_on_terms()
         if term_sums := ctx.loss_terms.pop_sums():
@@ -163,18 +185,15 @@ class StepRunner(ABC):
         if profile_marks.distorts_times:
             ctx.totals.steps_profiled += 1
         is_finite = math.isfinite(loss) and ctx.measurement.reduced_grad_is_finite
-        sums = replace(
-            ctx.totals,
-            loss=loss,
-            correct=correct,
-            terms=(bool(ctx.loss_terms.new_names), *terms) if self._has_own_loss else (),
-            samples=samples,
-            steps_done=ctx.clock.local_step + 1,
-            samples_done=ctx.clock.local_samples + samples,
-            non_finite=float(not is_finite),
-            reached_all=float(ctx.unused_params.all_used_locally),
-            **vars(squared_norms),
-        )
+        sums = SummedStepStats(**vars(ctx.totals) | vars(squared_norms))
+        sums.loss = loss
+        sums.correct = correct
+        sums.terms = (bool(ctx.loss_terms.new_names), *terms) if self._has_own_loss else ()
+        sums.samples = samples
+        sums.steps_done = ctx.clock.local_step + 1
+        sums.samples_done = ctx.clock.local_samples + samples
+        sums.non_finite = float(not is_finite)
+        sums.reached_all = float(ctx.unused_params.all_used_locally)
         stop_code, progress = ctx.run_manager.poll_stop_and_save_status(
             ctx.control_plane.stop_request_delay_steps
         )
@@ -262,7 +281,7 @@ class BlockingStepRunner(StepRunner):
         clock = self._ctx.clock
         on_gpu = self._ctx.device.type == "cuda"
         ctx.timer.begin_step(started_s)
-        batch = _normalize_by_token_count(ctx, batch)
+        batch = self._normalize_by_token_count(batch)
         saved_buffers = {}
         if not ctx.control_plane.reduces_every_step:  # one of several replicas may skip its update
             saved_buffers = {name: buffer.clone() for name, buffer in ctx.flat.buffers.items()}
@@ -362,7 +381,7 @@ class NonBlockingGpuStepRunner(StepRunner):
         """Enqueue forward, backward, gradient exchange and update on the GPU. Collective."""
         ctx = self._ctx
         ctx.timer.begin_step(started_s)
-        batch = _normalize_by_token_count(ctx, batch)
+        batch = self._normalize_by_token_count(batch)
         self._forward_backward(batch, lr)
         if batch.micro_batches:
             batch.micro_batches.first_transfer = None  # frees its GPU memory
@@ -456,6 +475,7 @@ def _backward_micro_batch(
             ctx.spec,
             inputs,
             targets,
+            dtype=ctx.loss_dtype,
             compiles=ctx.compiles_loss,
             on_terms=terms.update,
             on_result=inspect,
@@ -467,29 +487,19 @@ def _backward_micro_batch(
         )
     if terms and logs_terms:
         ctx.loss_terms.add(terms, batch.scale, weight=len(loss_B))
-    loss = loss_B.sum() * batch.scale
     ctx.clipping.scale_residual_if_outlier()
-    (loss / batch.batch_replica).backward()
-    return torch.stack([loss.detach(), correct_B.sum() * batch.scale]).double()
+    # Giving the factor as the gradient saves autograd three operations.
+    factor_B = _loss_factor(
+        loss_B.shape, loss_B.dtype, loss_B.device, batch.batch_replica, batch.scale
+    )
+    loss_B.backward(factor_B)
+    sums = torch.stack([loss_B.detach().sum(), correct_B.sum()])
+    return (sums if batch.scale == 1 else sums * batch.scale).double()
 
 
-def _normalize_by_token_count(ctx: TrainingContext, batch: RankBatch) -> RankBatch:
-    """Scale the loss so that it is a mean over the unmasked tokens or pixels of all ranks.
-
-    Samples and ranks have different numbers of them. Scaling each sample's summed loss by
-    samples / tokens turns the mean over samples, which all other code takes, into the mean over
-    tokens. Collective over the replica for such losses, otherwise local.
-    """
-    module = ctx.flat.module
-    micro = batch.micro_batches
-    if not is_loss_per_token_or_pixel(module, ctx.spec):
-        return batch
-    n_targets = 0.0
-    if micro:  # a rank without samples still takes part in the all-reduce
-        for inputs, targets in micro.host_batches():
-            n_targets += count_loss_targets(module, ctx.spec, inputs, targets)
-    total = np.array([n_targets])
-    ctx.replicas.replica_comm.allreduce(total)
-    if not total[0]:
-        return replace(batch, scale=0.0)
-    return replace(batch, scale=batch.batch_replica / total[0])
+@lru_cache(maxsize=8)
+def _loss_factor(
+    shape: torch.Size, dtype: torch.dtype, device: torch.device, samples: int, scale: float
+) -> Tensor:
+    """Return scale / samples for each loss of a micro-batch, rounded as autograd would round it."""
+    return (torch.ones((), dtype=dtype, device=device) / samples * scale).expand(shape)

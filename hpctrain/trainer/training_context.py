@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -40,6 +40,7 @@ from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
+from hpctrain.models.loss import parameter_dtype
 from hpctrain.noise.estimator_choice import choose_noise_estimator
 from hpctrain.noise.noise_monitor import GradientNoiseMonitor
 from hpctrain.noise.optimizer_metric import OptimizerMetric
@@ -205,6 +206,11 @@ class TrainingContext:
     def logger(self) -> RunLogger:
         """The writer of the metrics file, the status file and the progress display."""
         return self.run_manager.logger
+
+    @cached_property
+    def loss_dtype(self) -> torch.dtype:
+        """The dtype of the losses, and of the model's floating-point inputs."""
+        return parameter_dtype(self.flat.module)
 
     def send_watchdog_heartbeat(self, phase: str) -> None:
         """Tell the watchdog that detects hung ranks which step and phase this rank has reached.

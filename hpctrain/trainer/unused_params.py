@@ -36,7 +36,7 @@ class UnusedParameterTracker:
         """Indices into `flat.parameters` of this step's unused parameters; identical on all ranks.
         """
         self._never_used = set(range(len(flat.parameters)))
-        self._used_locally = np.zeros(len(flat.parameters), np.uint8)
+        self._used_locally = bytearray(len(flat.parameters))
         for position, parameter in enumerate(flat.parameters):
             parameter.register_post_accumulate_grad_hook(
                 partial(self._mark_parameter_used, position)
@@ -50,11 +50,11 @@ class UnusedParameterTracker:
     @property
     def all_used_locally(self) -> bool:
         """True if every parameter received a gradient on this rank in this step. Local."""
-        return bool(self._used_locally.all())
+        return 0 not in self._used_locally
 
     def clear_used_flags(self) -> None:
         """Mark all parameters as having no gradient yet, before a step's backward passes. Local."""
-        self._used_locally[:] = 0
+        self._used_locally = bytearray(len(self._names))
 
     def allreduce_used_flags(self, all_used: bool = False) -> None:
         """Find with an all-reduce the parameters that got no gradient on any rank in this step.
@@ -64,10 +64,11 @@ class UnusedParameterTracker:
         Collective, unless `all_used` says that all parameters were used on some rank. `all_used`
         must be identical on all ranks.
         """
-        used = self._used_locally.copy()
+        self.positions = []
         if not all_used:
+            used = np.array(self._used_locally, np.uint8)
             self._comm.allreduce(used, "max")
-        self.positions = [] if all_used else np.flatnonzero(used == 0).tolist()
+            self.positions = np.flatnonzero(used == 0).tolist()
         self._never_used.intersection_update(self.positions)
 
     def never_used_state_dict(self) -> dict[str, Counter]:

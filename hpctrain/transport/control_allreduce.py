@@ -12,7 +12,7 @@ needs no all-reduce of its own (`noise/noise_scale_estimate.py`).
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 
 import numpy as np
 
@@ -224,7 +224,7 @@ class LockstepStatsAllreduce:
     def start(self, sums: SummedStepStats, flags: MaxReducedFlags) -> None:
         """Start the all-reduce of this rank's values, without blocking. Collective."""
         seconds = flags.seconds if self._comm.rank == 0 else 0.0
-        flags = replace(flags, seconds=0.0)
+        flags = MaxReducedFlags(**vars(flags) | {"seconds": 0.0})
         values = [*_list_sums(sums, self.terms_length), seconds, flags != self._own_flags]
         self._message = np.array(values, np.float64)
         self._own_flags = flags
@@ -240,4 +240,4 @@ class LockstepStatsAllreduce:
             self._flags_message.start_max_allreduce(self._own_flags)
             self._max_flags = self._flags_message.wait_max_allreduce() or self._max_flags
         stats = SummedStepStats(*sums[:_N_SUMS], tuple(sums[_N_SUMS:]))  # type: ignore[call-arg]
-        return stats, replace(self._max_flags, seconds=seconds)
+        return stats, MaxReducedFlags(**vars(self._max_flags) | {"seconds": seconds})

@@ -138,18 +138,24 @@ def _read_table(
     options = {key: value for key, value in config.options.items() if key not in SELECTING_OPTIONS}
     if table_files.is_csv(path):
         options = prepare_csv(path, options, ColumnUse({*columns, *keep}))
-    # The copied columns get their own reader, because they may be model inputs too, and a text such
-    # as "NA" must be copied unchanged.
+    texts = {*words, *({*keep} - {*columns})}
     verbatim = options | {"keep_default_na": False, "na_values": [""]}
-    copies = table_files.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS)
-    for frame in table_files.iter_table_chunks(path, options, words, _TABLE_ROWS):
+    copies = enumerate(table_files.iter_table_chunks(path, verbatim, keep, _TABLE_ROWS))
+    for number, frame in enumerate(
+        table_files.iter_table_chunks(path, options, texts, _TABLE_ROWS)
+    ):
         if missing := [name for name in columns if name not in frame]:
             raise DataError(
                 f"{path}: the run needs the column {missing[0]}, and the file has "
                 f"{', '.join(list(frame)[:_MAX_LISTED])}. If it is saved in another way than the "
                 "training file, say how, as in --set 'data.options={skiprows=1}'"
             )
-        kept = copy_columns(path, next(copies).reindex(frame.index), keep) if keep else {}
+        kept = copy_columns(path, frame, keep)
+        # A number's spelling, or a text such as "NA", must be copied unchanged. Only these need
+        # the second reader, which doubles the time.
+        if any(name not in texts or "" in cells for name, cells in kept.items()):
+            chunk = next(chunk for position, chunk in copies if position == number)
+            kept = copy_columns(path, chunk.reindex(frame.index), keep)
         parts = [
             _parse_categories(path, frame[name], words[name], matchable.get(name), warned)
             if name in words
@@ -192,8 +198,8 @@ def copy_columns(path: Path, frame: Any, keep: list[str]) -> dict[str, list[str]
             f"--keep {missing[0]}: there is no such column; "
             f"{path} has only {', '.join(list(frame)[:_MAX_LISTED])}"
         )
-    cells = frame[keep].astype(object).where(frame[keep].notna(), "")
-    return {name: [*map(str, column)] for name, column in cells.items()}
+    columns = {name: frame[name].astype(object).where(frame[name].notna(), "") for name in keep}
+    return {name: [*map(str, column.tolist())] for name, column in columns.items()}
 
 
 def _find_categories_matched_by_value(

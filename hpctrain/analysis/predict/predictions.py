@@ -80,7 +80,13 @@ def predict(
     results = _predict_input(folder, model, source, keep, max_new_tokens)
     if isinstance(config.data, ItemSource):
         return np.concatenate([values for _, values, _ in _in_input_layout(results)])
-    return [row for result in results for row in _make_rows(model, result)]
+    rows: list[dict[str, Any]] = []
+    for result in results:
+        columns = _make_columns(model, result)
+        rows += [
+            dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)
+        ]
+    return rows
 
 
 def write_predictions(
@@ -195,10 +201,10 @@ def _predict(
         outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
     if spec.task in ("regression", "own"):
         return _restore_targets(model, outputs, batch.last_targets).numpy(), None
-    is_finite_B = outputs.reshape(len(outputs), -1).isfinite().all(1).tolist()
-    for position, key in enumerate(batch.keys):
-        if not is_finite_B[position] and position not in batch.unusable:
-            raise DataError(f"sample {key}: the model returns inf or NaN; check its values")
+    is_finite_B = outputs.reshape(len(outputs), -1).isfinite().all(1).numpy()
+    if positions := set(np.flatnonzero(~is_finite_B).tolist()) - batch.unusable:
+        key = batch.keys[min(positions)]
+        raise DataError(f"sample {key}: the model returns inf or NaN; check its values")
     if spec.task == "language" or spec.many_labels:
         class_dim = 1 if spec.many_labels else -1
         return outputs.argmax(class_dim).numpy(), None
@@ -241,8 +247,8 @@ def _forward(model: TrainedModel, inputs: Tensor) -> Tensor:
     return outputs.detach().cpu().resolve_conj()
 
 
-def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
-    """Return a batch's output rows: the key, the copied columns, and the predictions."""
+def _make_columns(model: TrainedModel, result: _Result) -> dict[str, list[Any]]:
+    """Return a batch's output columns by name: the key, the copied ones, and the predictions."""
     batch, values, probabilities = result
     if values.ndim > 2 or values.dtype.kind == "c":
         raise UsageError(
@@ -269,8 +275,7 @@ def _make_rows(model: TrainedModel, result: _Result) -> list[dict[str, Any]]:
     for name in (key, *kept, *names):
         # A repeated name gets its column's number.
         header.append(f"{name}_{len(header)}" if name in header else name)
-    rows = zip(batch.keys, *batch.kept.values(), *columns, strict=True)
-    return [dict(zip(header, row, strict=True)) for row in rows]
+    return dict(zip(header, [batch.keys, *batch.kept.values(), *columns], strict=True))
 
 
 def _write_csv(file: IO[bytes], model: TrainedModel, results: Iterator[_Result]) -> None:
@@ -278,10 +283,11 @@ def _write_csv(file: IO[bytes], model: TrainedModel, results: Iterator[_Result])
     with io.TextIOWrapper(file, "utf-8", "backslashreplace", newline="") as text:
         writer = csv.writer(text, lineterminator="\n")
         for number, result in enumerate(results):
-            rows = _make_rows(model, result)
+            columns = _make_columns(model, result)
             if number == 0:
-                writer.writerow(map(escape_csv_cell, rows[0]))
-            writer.writerows([_format_cell(cell, escape) for cell in row.values()] for row in rows)
+                writer.writerow(map(escape_csv_cell, columns))
+            cells = [_format_column(column, escape) for column in columns.values()]
+            writer.writerows(zip(*cells, strict=True))
 
 
 def _escape_lines(text: str) -> str:
@@ -289,10 +295,18 @@ def _escape_lines(text: str) -> str:
     return re.sub(r"[^\n\t]+", lambda line: escape_csv_cell(line[0]), text.replace("\r\n", "\n"))
 
 
-def _format_cell(cell: object, escape: Callable[[str], str]) -> object:
-    if isinstance(cell, float):
-        return f"{cell:.9g}"
-    return escape(cell) if isinstance(cell, str) and not _is_number(cell) else cell
+def _format_column(cells: list[Any], escape: Callable[[str], str]) -> list[Any]:
+    """Round a column's floats, or escape its texts. Its cells are of one type, or None."""
+    example = next((cell for cell in cells if cell is not None), None)
+    if isinstance(example, float):
+        return [cell if cell is None else f"{cell:.9g}" for cell in cells]
+    if not isinstance(example, str):
+        return cells
+    # A semicolon counts as the start of a cell, so one call checks all of them.
+    joined = ";".join(filter(None, cells))
+    if escape_csv_cell(joined) == joined:
+        return cells
+    return [cell if not cell or _is_number(cell) else escape(cell) for cell in cells]
 
 
 def _is_number(text: str) -> bool:

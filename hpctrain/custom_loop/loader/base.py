@@ -175,7 +175,8 @@ class PositionTrackingLoader(ABC):
     @property
     def is_exhausted(self) -> bool:
         """True if the loader is known to have yielded the last batch of this epoch."""
-        return self.length is not None and self.batch >= self.length
+        length = self.length
+        return length is not None and self.batch >= length
 
     @property
     def is_iterating(self) -> bool:

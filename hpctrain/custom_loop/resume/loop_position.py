@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from operator import attrgetter
 
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
@@ -10,6 +11,9 @@ from hpctrain.custom_loop.resume.loop_counters import ResumableLoopCounters
 _MAX_LEAD_LOADER_IDLE_BATCHES = 100
 """Number of batches from other loaders after which a checkpoint stops waiting for the lead loader.
 """
+# A step reads these counters often, and a generator expression would take twice as long.
+_BATCHES: Callable[[PositionTrackingLoader], int] = attrgetter("batches")
+_SAMPLES: Callable[[PositionTrackingLoader], int] = attrgetter("samples")
 
 
 class LoopPosition:
@@ -43,12 +47,12 @@ class LoopPosition:
         """
         if not self.loaders:
             return self.loops.n_iterations
-        return sum(loader.batches for loader in self.loaders.values()) + self.loops.n_idle_epochs
+        return sum(map(_BATCHES, self.loaders.values()), self.loops.n_idle_epochs)
 
     @property
     def samples(self) -> int:
         """The number of samples trained on by all ranks, including those before a resume."""
-        return sum(loader.samples for loader in self.loaders.values())
+        return sum(map(_SAMPLES, self.loaders.values()))
 
     @property
     def epoch(self) -> float:
@@ -59,7 +63,8 @@ class LoopPosition:
         loader = next(iter(self.loaders.values()), None)
         if loader is None:
             return float(self.loops.first_loop_index) if self.counts_epochs else 0.0
-        return loader.num_passes + (loader.batch / loader.length if loader.length else 0.0)
+        length = loader.length
+        return loader.num_passes + (loader.batch / length if length else 0.0)
 
     @property
     def resume_point(self) -> object:
@@ -106,14 +111,9 @@ class LoopPosition:
             active = [loader]
         self._active_loaders = active
 
-    def next_batch_begins_step(self, loader: PositionTrackingLoader) -> bool:
-        """Return True if the batch that was just requested begins a new training step.
-
-        A batch of the lead loader begins a step, unless that loader is exhausted. In that case, the
-        code after its loop still belongs to the last batch, and the other loaders' epochs are about
-        to be abandoned.
-        """
-        return self._active_loaders[0] is loader and not loader.is_exhausted
+    def is_lead(self, loader: PositionTrackingLoader) -> bool:
+        """Return True for the loader whose batches begin the training steps."""
+        return self._active_loaders[0] is loader
 
     def prepare_loaders_for_checkpoint(self) -> None:
         """Tell each loader that its position is about to be saved."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from numbers import Real
 from typing import Any
 
@@ -46,7 +46,7 @@ class _StepMetrics:
 
     progress: ProgressSnapshot
     lr: float | None
-    sums: WeightedSums = field(default_factory=dict)
+    sums: WeightedSums
     ends_epoch: bool = False
 
 
@@ -159,6 +159,7 @@ class MetricLogger:
             complete: False if more values may follow for this step, as after an epoch's last batch.
         """
         row = self._store_step_metrics(progress, lr)
+        progress = row.progress  # a snapshot is faster to read
         if epoch != self._epoch:
             row.ends_epoch = True
         self._epoch = epoch
@@ -194,17 +195,18 @@ class MetricLogger:
 
         Returns all metrics of that step.
         """
-        # The last batch of an epoch is smaller, so a line has the largest batch of its window.
-        self._batch = max(self._batch, progress.samples - self._samples)
-        self._samples = progress.samples
         snapshot = ProgressSnapshot(progress.step, progress.samples, progress.epoch)
-        # The message has a fixed size, so the extra steps of a longer window share its last row.
-        index = min(progress.step - self._window_start_step, self._every)
-        row = self._rows.setdefault(index, _StepMetrics(snapshot, lr))
-        row.progress = snapshot
-        row.lr = lr
-        _add_weighted_sums(row.sums, self._pending)
+        # The last batch of an epoch is smaller, so a line has the largest batch of its window.
+        self._batch = max(self._batch, snapshot.samples - self._samples)
+        self._samples = snapshot.samples
+        row = _StepMetrics(snapshot, lr, self._pending)
         self._pending = {}
+        # The message has a fixed size, so the extra steps of a longer window share its last row.
+        index = min(snapshot.step - self._window_start_step, self._every)
+        if earlier := self._rows.get(index):
+            _add_weighted_sums(earlier.sums, row.sums)
+            row = _StepMetrics(snapshot, lr, earlier.sums, earlier.ends_epoch)
+        self._rows[index] = row
         return row
 
     def _close_metrics_window(self, progress: TrainingProgress) -> _MetricsWindow:
@@ -267,7 +269,7 @@ class MetricLogger:
                     row.sums[name] = pair  # sent as text when the reduction has ended
         has_new_names = any(row.sums for row in window.rows.values())
         has_new_names |= self._local_names.has_problems
-        message = np.vstack([(has_new_names, 0), window.bytes_sent, table.reshape(-1, 2)])
+        message = np.concatenate([[(has_new_names, 0), window.bytes_sent], table.reshape(-1, 2)])
         self._in_flight = window, message, self._comm.iallreduce(message)
 
     def _finish_allreduce(self) -> None:
@@ -333,7 +335,7 @@ class MetricLogger:
         # Row 0 is no step of this window: it has late values of the previous one.
         names_by_step = [set(sums) for index, sums in reduced.items() if index != 0]
         at_every_step = set.intersection(*names_by_step) if names_by_step else set()
-        intra, inter = (round(count / window.n_steps) for count in message[_BYTES_ROW])
+        intra, inter = (round(count / window.n_steps) for count in message[_BYTES_ROW].tolist())
         fields = {"bytes_sent_intra": intra, "bytes_sent_inter": inter} | window.fields
         since_row: WeightedSums = {}
         for index, row in rows.items():

@@ -405,7 +405,10 @@ class ResumeManager:
             self.position.note_batch_request(loader)
             if self._counts_batches:
                 self._done = self.position.step
-        begins_step = loader is None or self.position.next_batch_begins_step(loader)
+        # The code after a loader's last batch still belongs to that batch, and the other loaders'
+        # epochs are about to be abandoned.
+        has_next_batch = loader is None or not loader.is_exhausted
+        begins_step = loader is None or (has_next_batch and self.position.is_lead(loader))
         if begins_step:
             for tracked in self.loaders.values():
                 tracked.lookahead.count_step()
@@ -415,7 +418,6 @@ class ResumeManager:
         if reduced:
             self._run_manager.advance_async_checkpoint(self.position, reduced.saves)
         # After an epoch's last batch the row stays open, for the metrics of its validation.
-        has_next_batch = loader is None or not loader.is_exhausted
         self.reporter.finish_step(complete=has_next_batch)
         self._timer.end_control()
         # Skip the profiler when stopping, since ending its recording would delay the checkpoint.

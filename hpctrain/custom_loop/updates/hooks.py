@@ -32,7 +32,7 @@ from hpctrain.custom_loop.updates.pending_gradients import PendingGradients
 from hpctrain.params.memory_format import match_optimizer_state_strides
 
 
-class Event(enum.Enum):
+class Event(enum.IntEnum):
     """An action of the loop on one of the model's optimizers. Listeners get an `OptimizerStep`."""
 
     GRADIENTS_DISCARDED = enum.auto()

@@ -11,12 +11,15 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 
+from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.loading.device_prefetch import AsyncGpuCopier, GpuCopy
 from hpctrain.data.loading.nested_batch import BatchData, NestedBatch
 from hpctrain.data.loading.opaque_batch import OpaqueBatch
 from hpctrain.data.loading.sampler import GlobalBatchRange, GlobalBatchSampler
 from hpctrain.data.spec import CompactDataset, Samples
 from hpctrain.state import State, shard_bounds
+
+_DIRECT_BYTES = 1 << 16
 
 
 @dataclass
@@ -42,8 +45,11 @@ class MicroBatches:
     first_transfer: GpuCopy | None = None
     """The first micro-batch's copy to the GPU, once started."""
 
+    def __post_init__(self) -> None:
+        self._count = math.ceil(len(self.targets) / self.size)
+
     def __len__(self) -> int:
-        return math.ceil(len(self.targets) / self.size)
+        return self._count
 
     def __iter__(self) -> Iterator[tuple[BatchData, BatchData]]:
         if self.copier is None:
@@ -101,6 +107,7 @@ class OpaqueMicroBatches(MicroBatches):
     """Reads and collates a range of the batch's samples."""
 
     def __post_init__(self) -> None:
+        super().__post_init__()
         bounds = (shard_bounds(len(self.targets), index, len(self)) for index in range(len(self)))
         self._parts = [self.read(slice(start, stop)) for start, stop in bounds]
 
@@ -203,6 +210,10 @@ class PrefetchingLoader:
                 self._read = samples.read_raw_batch
                 expand = samples.to_model_inputs
             self._copier = AsyncGpuCopier(device, expand)
+        self._direct_samples = 0
+        """Reading up to this many samples is faster than getting them from a thread."""
+        if isinstance(samples, InMemoryArrayDataset) and self._copier is None:
+            self._direct_samples = _DIRECT_BYTES * len(samples) // samples.nbytes
         self._pool = ThreadPoolExecutor(max(1, processes), "hpctrain-loader") if prefetch else None
         self._prefetched: deque[_PendingBatch] = deque()
         self._next_step: GlobalBatchRange | None = None
@@ -234,7 +245,7 @@ class PrefetchingLoader:
         """
         step = self._sampler.compute_batch_range(self._sampler.position, batch_global, samples_left)
         self._next_step = step
-        if self._pool is None:
+        if self._pool is None or batch_global <= self._direct_samples * self._sampler.size:
             batch = self._load_batch(step)
         else:
             if not self._prefetched or self._prefetched[0].step != step:

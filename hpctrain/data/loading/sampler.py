@@ -141,7 +141,7 @@ class GlobalBatchSampler:
         """True if the caller skips incomplete batches with `skip_incomplete_batch`; iid only."""
         self._seed = seed
         self._rank = rank
-        self._size = size
+        self.size = size
         self._replica = range(size) if replica is None else replica
         self._shard_sizes_R: np.ndarray | None = None
         """The number of samples in each rank's shard; None under iid."""
@@ -311,23 +311,29 @@ class GlobalBatchSampler:
         stop = step.stop
         shuffled = self._epoch_permutation(epoch)
         if self._shard_sizes_R is None:
-            active_ranks = self._size
+            active_ranks = self.size
             if self.never_single:
-                active_ranks = _count_ranks_with_two_samples(stop - start, self._size)
-            # The other ranks get empty slices at the end of the batch.
-            shares_before = np.minimum(np.arange(self._size + 1), active_ranks)
-            cuts = start + (stop - start) * shares_before // active_ranks
-            starts_R = cuts[:-1]
-            stops_R = cuts[1:]
+                active_ranks = _count_ranks_with_two_samples(stop - start, self.size)
+
+            def bounds(rank: int) -> _Bounds:
+                # The other ranks get empty slices at the end of the batch.
+                first = start + (stop - start) * min(rank, active_ranks) // active_ranks
+                return first, start + (stop - start) * min(rank + 1, active_ranks) // active_ranks
+
         else:
             # These are offsets in each rank's own shard.
             starts_R = self._samples_used_per_rank(start)
             stops_R = self._samples_used_per_rank(stop)
 
-        batch_replica = sum(stops_R[rank] - starts_R[rank] for rank in self._replica)
+            def bounds(rank: int) -> _Bounds:
+                return starts_R[rank], stops_R[rank]
+
+        batch_replica = step.batch_global
+        if len(self._replica) < self.size:
+            batch_replica = sum(last - first for first, last in map(bounds, self._replica))
         return RankSampleIndices(
             epoch=epoch,
-            indices=shuffled[starts_R[self._rank] : stops_R[self._rank]],
+            indices=shuffled[slice(*bounds(self._rank))],
             batch_global=step.batch_global,
             batch_replica=int(batch_replica),
             starts_epoch=step.starts_epoch,
@@ -397,14 +403,14 @@ class GlobalBatchSampler:
         if batch_global >= self.n_samples:
             return  # a batch of the whole dataset is shared by fewer ranks if necessary
         if self._shard_sizes_R is None:
-            cuts = batch_global * np.arange(self._size + 1) // self._size
+            cuts = batch_global * np.arange(self.size + 1) // self.size
             shares_R = np.diff(cuts)
         else:
             shares_R = self._samples_used_per_rank(batch_global)
         if 1 in shares_R:
             raise ConfigError(
-                f"batch.batch_global = {batch_global} on {self._size} rank(s) {why}: set it to "
-                f"{2 * self._size} or more, start fewer ranks, or choose another normalization"
+                f"batch.batch_global = {batch_global} on {self.size} rank(s) {why}: set it to "
+                f"{2 * self.size} or more, start fewer ranks, or choose another normalization"
             )
 
     def state(self) -> State:
@@ -447,7 +453,7 @@ class GlobalBatchSampler:
         return {
             "n_samples": self.n_samples,
             "seed": self._seed,
-            "shards": 0 if self._shard_sizes_R is None else self._size,
+            "shards": 0 if self._shard_sizes_R is None else self.size,
             "shards_crc32": self._shards_crc32,
         }
 
@@ -460,7 +466,7 @@ class GlobalBatchSampler:
     def _samples_used_per_rank(self, cursor: int | np.ndarray) -> np.ndarray:
         """Return how many samples of its data shard each rank has used up to an epoch offset."""
         # Rank r has had a turn at each of the positions r, r + R, r + 2 R, ... below the cursor.
-        turns_R = (cursor + self._size - 1 - np.arange(self._size)) // self._size
+        turns_R = (cursor + self.size - 1 - np.arange(self.size)) // self.size
         assert self._shard_sizes_R is not None
         used_R: np.ndarray = np.minimum(turns_R, self._shard_sizes_R)
         if self.never_single:

@@ -9,7 +9,7 @@ import csv
 import io
 import json
 import re
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from itertools import islice
@@ -66,10 +66,13 @@ def prepare_csv(
         DataError: pandas would misread the file. The message names the line.
         ConfigError: pandas does not know an option.
     """
+    has_marks = True
     if rows is None:
         # The limits come first, because the check below holds a whole line in memory.
         with DecompressingReader(path) as stream:
-            deque(iter_size_checked_chunks(stream), maxlen=0)
+            n_quoted_chunks = sum(b'"' in chunk for chunk in iter_size_checked_chunks(stream))
+        # In another encoding than those of ASCII and Unicode, the mark may be another byte.
+        has_marks = bool(n_quoted_chunks or {"quotechar", "encoding"} & options.keys())
     options = csv_sniffer.find_header(path, options, {*use.named, *use.left_out}) | options
     layout = csv_sniffer.detect_layout(path, options)
     if len(layout["sep"]) > 1 and layout["sep"] != BLANKS:
@@ -82,7 +85,7 @@ def prepare_csv(
             DecompressingReader(path).wrap_read_errors(),
             io.TextIOWrapper(open_decompressed(path), layout["encoding"], "replace") as file,
         ):
-            _Checker(path, layout, use).check(file, rows or options.get("nrows"))
+            _Checker(path, layout, use).check(file, rows or options.get("nrows"), has_marks)
     finally:
         csv.field_size_limit(earlier_limit)
     return options
@@ -111,8 +114,8 @@ class _Checker:
         """True once a cell has shown that the file's writer quotes."""
         self._suspect: _Record | None = None
 
-    def check(self, file: Iterator[str], rows: int | None) -> None:
-        """Check the header, and up to `rows` rows below it."""
+    def check(self, file: Iterator[str], rows: int | None, has_marks: bool) -> None:
+        """Check the header, and up to `rows` rows if they may have quotation marks or copies."""
         with csv_sniffer.explain_pandas_errors(self._path):
             csv.reader([], **self._dialect)  # It rejects the same options as pandas does.
             records = self._iter_table_records(file)
@@ -133,6 +136,8 @@ class _Checker:
             self._names = [clean_name(cell) for cell in self._split(header)]
             self._check_quotes(header)
             copies = self._find_needless_copies(header)
+        if not (has_marks or copies):
+            return
         for record in body:
             self._check_quotes(record)
             for copy, first in copies.items():

@@ -13,6 +13,8 @@ log = logging.getLogger(__name__)
 
 Task = Callable[[], None]
 _ACTIVITY = "writing the metrics and status files"
+_PAUSE_S = 0.1
+"""Tasks gather for this long after a write, because each takes the GIL from the training loop."""
 
 Submit = Callable[[Task], None]
 """A function that schedules a write task, in a background thread or immediately."""
@@ -51,6 +53,7 @@ class BackgroundFileWriter:
         self._n_submitted = 0
         """The number of submissions so far. `_n_finished` counts those that are complete."""
         self._n_finished = 0
+        self._n_awaited = 0
         self._closing = False
         self._error: Exception | None = None
         self._warned = False
@@ -65,9 +68,10 @@ class BackgroundFileWriter:
             Exception: The exception of an earlier task.
         """
         with self._condition:
+            if not self._queue:
+                self._condition.notify_all()
             self._queue[task] = None
             self._n_submitted += 1
-            self._condition.notify_all()
         self._raise_if_failed()
 
     def wait_for_tasks(self) -> None:
@@ -81,6 +85,8 @@ class BackgroundFileWriter:
 
         def done(timeout_s: float) -> bool:
             with self._condition:
+                self._n_awaited = max(self._n_awaited, n_submitted)
+                self._condition.notify_all()
                 return self._condition.wait_for(lambda: self._n_finished >= n_submitted, timeout_s)
 
         wait_for_io(done, _ACTIVITY)
@@ -116,6 +122,10 @@ class BackgroundFileWriter:
             with self._condition:
                 self._n_finished = n_submitted
                 self._condition.notify_all()
+                self._condition.wait_for(self._is_awaited, _PAUSE_S)
+
+    def _is_awaited(self) -> bool:
+        return self._closing or self._n_awaited > self._n_finished
 
     def _run_task(self, task: Task) -> None:
         try:

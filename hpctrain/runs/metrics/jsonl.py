@@ -215,9 +215,11 @@ def encode_json_line(line: Line) -> str:
 
     JSON has no inf or NaN, so these become null and are listed under the key `non_finite`.
     """
+    with suppress(ValueError):
+        return json.dumps(line, allow_nan=False)
     replaced: dict[str, str] = {}
     finite = {key: _nullify_non_finite(value, key, replaced) for key, value in line.items()}
-    return json.dumps({**finite, "non_finite": replaced} if replaced else finite, allow_nan=False)
+    return json.dumps(finite | {"non_finite": replaced}, allow_nan=False)
 
 
 def _nullify_non_finite(value: Any, name: str, replaced: dict[str, str]) -> Any:

@@ -467,5 +467,5 @@ class RunLogger:
 
     def update_status(self, clock: TrainingProgress) -> None:
         """Write the current progress to status.json, at most every few seconds."""
-        if self._recorder and self._run_folder:
+        if self._recorder and self._run_folder and self._run_folder.is_status_due:
             self._run_folder.update_status(clock.step, clock.samples, clock.epoch)

@@ -232,6 +232,8 @@ class MpiCommunicator(CommunicatorBase):
 
     def iallreduce(self, buffer: np.ndarray, op: ReduceOp = "sum") -> AsyncOpHandle:
         check_reduce_op_and_dtype(buffer, op)
+        if self.size == 1:  # the buffer holds the result already
+            return join_handles([])
         with time_communication(self.ledger):
             handles = []
             for part in split_into_segments(buffer.reshape(-1)):
