@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 import time
 
 import pytest
 
+from hpctrain.launch.job_script.restart_logic import read_functions
 from tests.cluster.cluster import Cluster
 from tests.cluster.site import Site, reach, status
 from tests.cluster.slurm import ENDED, Slurm
@@ -121,6 +123,23 @@ def test_a_run_knows_its_time_limit_without_a_signal(site: Site, slurm: Slurm) -
     job = site.submit(site.config(STEPS, limit_at=5), "--nodes=1", "--time=1h", "--max-attempts=1")
     assert slurm.wait(job)["ExitCode"] == "75:0", site.log("runs/job", job)
     assert "by the deadline" in site.log("runs/job", job)
+
+
+@pytest.mark.smoke
+def test_real_slurm_answers_the_queries_on_a_hidden_partition(site: Site, slurm: Slurm) -> None:
+    slurm.call("scontrol", "create", "partition=secret", "nodes=node1", "hidden=yes")
+    # Root sees hidden partitions anyway.
+    as_user = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+    script = f"{read_functions('slurm')}\nSLURM_JOB_PARTITION=secret is_preemptible && echo yes"
+    assert slurm.call(*as_user, "bash", "-c", script).strip() == "yes"
+
+    job = slurm.sbatch("-N2", "--partition=secret", "--wrap=true", cwd=site.folder)
+    explain = "from hpctrain.runs.schedulers.slurm import _explain_pending_reason as explain\n"
+    explain += f"print(explain('{job} PENDING, PartitionNodeLimit', ''))"
+    answer = slurm.call(sys.executable, "-c", explain)
+    slurm.cancel_all_jobs()
+    slurm.call("scontrol", "delete", "partition=secret")
+    assert "it asks for 2 nodes, and the partition has 1" in answer
 
 
 @pytest.mark.smoke

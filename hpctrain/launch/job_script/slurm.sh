@@ -62,7 +62,8 @@ read_job_state() {
 # Succeeds if jobs of this partition can be preempted.
 is_preemptible() {
     local modes
-    modes=$(call_slurm sinfo -ah -p "${SLURM_JOB_PARTITION-}" -o %M)
+    # With -p, sinfo also shows a hidden partition, and refuses -a.
+    modes=$(call_slurm sinfo -h -p "${SLURM_JOB_PARTITION-}" -o %M)
     if [ -z "$modes" ]; then
         say "sinfo shows no PreemptMode: no checkpoint on preemption"
         return 1

@@ -196,7 +196,7 @@ def _explain_pending_reason(queued: str, cluster: str) -> str:
     )
     requested, _, partition = request[-1].partition(" ") if request else ("", "", "")
     filters = [f"--partition={partition}", *_cluster_args(cluster)]
-    counts = try_query_scheduler("sinfo", "--noheader", "--all", *filters, "--format=%D")
+    counts = try_query_scheduler("sinfo", "--noheader", *filters, "--format=%D")
     nodes = sum(int(line) for line in counts or () if line.isdecimal())
     if not requested.isdecimal() or not 0 < nodes < int(requested):
         return queued
