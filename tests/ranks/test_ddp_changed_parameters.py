@@ -11,8 +11,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
-from hpctrain.errors import EXIT_STOPPED
+from hpctrain.errors import EXIT_STOPPED, UsageError
 from hpctrain.exchange import Dense, PowerSgd, Topk
+from hpctrain.sync import Average
 from tests.ranks import ddp_scripts
 from tests.ranks.ddp_scripts import Net, assert_equal_on_ranks, dataset, request_stop, vector
 
@@ -85,3 +86,14 @@ def test_groups_from_several_epochs_are_restored(world, folder, optimizer):
     job = partial(train, world, exchange="plain", change="added", **options)
     assert job(folder / "parts", stop_at=5) is None
     assert torch.equal(job(folder / "parts"), job(folder / "whole"))
+
+
+def test_a_new_wrapper_is_refused_while_replicas_train(world, folder):
+    net = Net()
+    optimizer = torch.optim.SGD(net.parameters(), lr=0.01)
+    keys = {"sync": Average(every=2), "out": folder / "run", "comm": world.duplicate()}
+    with hpctrain.track(DistributedDataParallel(net), optimizer, **keys):
+        DistributedDataParallel(Net())  # another model is not affected
+        with pytest.raises(UsageError, match="wrapped in DDP again"):
+            DistributedDataParallel(net)
+    DistributedDataParallel(net)

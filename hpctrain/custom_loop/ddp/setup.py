@@ -24,7 +24,7 @@ from hpctrain.custom_loop.model.loop_exchange import (
     warn_if_gradients_are_widened,
 )
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
-from hpctrain.errors import warn_user
+from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange import ExchangeConfig, NoExchange
 from hpctrain.state import State
 from hpctrain.sync.replica_layout import ReplicaLayout, ScopeResolver
@@ -113,6 +113,7 @@ def add_ddp_methods(record: CheckpointedModel, methods: DdpMethods, comm: Commun
         record.build_omitted_exchange = build_reducer
     if methods.rules:
         record.replicas = layout.with_sender_counts(comm, exchange_state)
+        _follow_new_wrappers(record, None, methods)
     warnings = checks.list_ineffective_methods(
         methods,
         config,
@@ -138,13 +139,19 @@ def _add_exchange(
 
 
 def _follow_new_wrappers(
-    record: CheckpointedModel, reducer: DdpGradientReducer, methods: DdpMethods
+    record: CheckpointedModel, reducer: DdpGradientReducer | None, methods: DdpMethods
 ) -> None:
-    """Give the exchange to each further DDP wrapper of the model, until the training ends."""
+    """Give the exchange to each further DDP wrapper of the model, or without one, refuse it."""
 
     def wrap(initialize: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any) -> None:
+        module = args[0] if args else kwargs["module"]
+        if reducer is None and unwrap_model(module) is record.user_model:
+            raise UsageError(
+                "the model is wrapped in DDP again, which would average the gradients of different "
+                "replicas. With sync=, call track.join() first, and then track the new wrapper"
+            )
         initialize(ddp, *args, **kwargs)
-        if unwrap_model(ddp) is record.user_model:
+        if reducer and unwrap_model(ddp) is record.user_model:
             checks.check_ddp_wrapper(ddp, methods, dist.get_world_size(), record.hooks.scaler)
             reducer.adopt_wrapper(ddp)
 
