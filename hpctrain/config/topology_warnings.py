@@ -22,7 +22,7 @@ MAX_CHECKED_RANKS = 65_536
 """The check of a layout needs memory for every rank. Larger jobs are checked at their start."""
 _MAX_LEADER_REPLICAS = 4
 """With more replicas than this, Leader SGD as the only [[sync]] rule loses several percentage
-points of accuracy (docs/benchmarks/slow-networks.md).
+points of accuracy.
 """
 _MAX_TINY_MICRO_BATCH = 4
 _ADVISED_MICRO_BATCH = 32

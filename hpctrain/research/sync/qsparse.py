@@ -75,8 +75,7 @@ def auto_outer_lr(amplification: float, density: float, decay: float) -> float:
     1 / density rounds, and holds a sixth of that many rounds' change. Adam divides each replica's
     update by that replica's own noise, so the mean of A independent updates is sqrt(A) times
     shorter than the update of dense training. The total gain is therefore set to sqrt(A), and the
-    outer learning rate to 1 / (g sqrt(A)). docs/benchmarks/slow-networks.md tests this rule, which
-    is ours.
+    outer learning rate to 1 / (g sqrt(A)). This rule is ours.
 
     Args:
         amplification: The number of replicas divided by the mean number of senders of a sent

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from hpctrain.errors import DataError
+from hpctrain.params.vector_ops import empty_vector
 from hpctrain.runs.checkpoint import manifest
 from hpctrain.runs.checkpoint.hashing import hash_chunks
 from hpctrain.runs.checkpoint.tensor_reader import KeptBytes, as_chunks
@@ -58,7 +59,7 @@ class TensorKeeper:
         header = file.read(min(int.from_bytes(length, "little"), _MAX_HEADER_BYTES))
         yield length + header
         for key, size in _tensor_sizes(path, header, path.stat().st_size - file.tell()).items():
-            self.kept[path, key] = torch.empty(size, dtype=torch.uint8, device="cpu")
+            self.kept[path, key] = empty_vector(size, torch.uint8, torch.device("cpu"))
             for chunk in as_chunks(self.kept[path, key]):
                 n_read = file.readinto(chunk)
                 yield chunk[:n_read]
