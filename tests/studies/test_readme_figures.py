@@ -7,22 +7,16 @@ import math
 import re
 from statistics import mean, median
 
-import pytest
-
 from benchmarks.convergence import (
     distilgpt2,
     full_times,
     text_classification,
     topk_adamw,
 )
+from benchmarks.faults.harness.results_file import read_results
 from benchmarks.figures import format_rate
-from benchmarks.speed import (
-    node_scaling,
-    real_model_step,
-    short_step,
-    stop_cost,
-    track_cost,
-)
+from benchmarks.speed import node_scaling, real_model_step, short_step
+from benchmarks.speed.interfaces import __main__ as interfaces
 from tests.cluster.cluster import ROOT
 
 SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
@@ -89,19 +83,12 @@ def test_the_readmes_claim_on_many_nodes_is_that_of_the_stored_runs():
     assert f"with under {math.ceil(100 * max(shares))}% of the bytes" in readme
 
 
-@pytest.mark.parametrize(
-    ("script", "results", "page"),
-    [
-        (track_cost, "track_cost.json", OVERHEAD),
-        (stop_cost, "stop_cost.json", OVERHEAD),
-    ],
-)
-def test_a_table_of_times_is_that_of_the_stored_results(script, results, page):
-    record = json.loads((ROOT / "benchmarks/results" / results).read_text())
-    assert script.format_table(record) in page.read_text()
-    (command_row,) = (row for row in page.read_text().splitlines() if script.__name__ in row)
-    (cpu,) = re.findall("EPYC|Xeon", record["machine"]["cpu"])
-    assert re.search(rf"\| {record['commit']} \([\d.]+, {cpu}\) \|", command_row)
+def test_the_table_of_whole_commands_is_that_of_the_stored_results():
+    records = read_results(ROOT / "benchmarks/results/interfaces.jsonl")
+    assert {record["case"] for record in records} == set(interfaces.CASES)
+    assert interfaces.format_table(records) in OVERHEAD.read_text()
+    (command_row,) = (row for row in OVERHEAD.read_text().splitlines() if "speed.interfaces" in row)
+    assert records[-1]["commit"] in command_row
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():

@@ -134,6 +134,17 @@ def test_unknown_categories_and_empty_cells_keep_their_rows(beams, tmp_path, mon
     assert 'material holds "pine" in row 2, but training knew only oak, stél' in warnings[0]
 
 
+def test_kept_cells_are_copied_and_escaped_in_every_chunk(beams, tmp_path, monkeypatch):
+    monkeypatch.setattr(inputs, "_TABLE_ROWS", 2)
+    ids = ["01", "02", "NA", "-4", "a", "=1+1", "", "null", "b;@c"]
+    rows = "".join(f"{name},300,oak,2\n" for name in ids)
+    (tmp_path / "new.csv").write_text(f"id,length,material,load\n{rows}")
+    predict(beams[0].folder, tmp_path / "new.csv", "--keep", "id")
+    _, *lines = (beams[0].folder.parent / "predicted.csv").read_text().splitlines()
+    expected = ["01", "02", "NA", "-4", "a", "'=1+1", "", "null", "b;'@c"]
+    assert [line.split(",")[1] for line in lines] == expected
+
+
 @pytest.mark.slow
 def test_the_memory_does_not_grow_with_the_rows(beams, tmp_path, monkeypatch):
     monkeypatch.setattr(inputs, "_TABLE_ROWS", 1000)

@@ -10,11 +10,17 @@ import pytest
 import torch
 
 from hpctrain.data.array_dataset import InMemoryArrayDataset
+from hpctrain.data.loading import loader as loader_module
 from hpctrain.data.loading.loader import PrefetchingLoader, RankBatch
 from hpctrain.data.loading.sampler import GlobalBatchSampler
 from hpctrain.errors import ConfigError, DataError
 
 N = 50
+
+
+@pytest.fixture(autouse=True)
+def prefetch_small_batches(monkeypatch):
+    monkeypatch.setattr(loader_module, "_DIRECT_BYTES", 0)
 
 
 def numbered() -> InMemoryArrayDataset:
@@ -41,6 +47,24 @@ def test_prefetching_does_not_change_the_batches(prefetch):
             assert ahead.state() == plain.state()
             assert ahead.samples_seen == plain.samples_seen
         assert got.epoch >= 2
+
+
+def test_small_batches_in_memory_need_no_thread(monkeypatch):
+    monkeypatch.setattr(loader_module, "_DIRECT_BYTES", 6 * numbered().nbytes // N)
+    in_own_thread = {}
+
+    class Watched(InMemoryArrayDataset):
+        def batch(self, indices, epoch):
+            in_own_thread[len(indices)] = threading.current_thread() is threading.main_thread()
+            return super().batch(indices, epoch)
+
+    samples = Watched(numbered().inputs, numbered().targets)
+    with loader(size=2, prefetch=0) as plain, loader(samples, size=2) as ahead:
+        for batch_global in [12, 14, 2]:
+            assert numbers(ahead.next_batch(batch_global)) == numbers(
+                plain.next_batch(batch_global)
+            )
+    assert in_own_thread == {6: True, 7: False, 1: True}
 
 
 @pytest.mark.parametrize("prefetch", [0, 2])

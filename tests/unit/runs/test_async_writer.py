@@ -7,6 +7,7 @@ import threading
 import pytest
 
 from hpctrain.runs.lock.lease import FolderLockLostError
+from hpctrain.runs.metrics import async_writer
 from hpctrain.runs.metrics.async_writer import BackgroundFileWriter
 from hpctrain.runs.metrics.jsonl import read_jsonl
 from hpctrain.runs.metrics.metrics_file import MetricsWriter
@@ -113,3 +114,15 @@ def test_lines_are_buffered_while_the_lease_cannot_be_renewed(tmp_path, caplog):
         down.clear()
         recorder.write("note", 2, text="b")
     assert path.read_bytes().count(b"\n") == 2
+
+
+def test_the_pause_between_writes_delays_neither_a_wait_nor_the_end(monkeypatch):
+    monkeypatch.setattr(async_writer, "_PAUSE_S", 3600)
+    done = []
+    with BackgroundFileWriter(lease_ok) as writer:
+        for number in range(3):
+            writer.submit(lambda: done.append("awaited"))
+            writer.wait_for_tasks()
+            assert len(done) == number + 1
+        writer.submit(lambda: done.append("last"))
+    assert done[-1] == "last"

@@ -1,0 +1,1 @@
+"""Times each of hpctrain's interfaces as a whole command, beside a plain program."""
