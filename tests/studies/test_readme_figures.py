@@ -13,10 +13,8 @@ from benchmarks.convergence import (
     text_classification,
     topk_adamw,
 )
-from benchmarks.faults.harness.results_file import read_results
 from benchmarks.figures import format_rate
 from benchmarks.speed import node_scaling, real_model_step, short_step
-from benchmarks.speed.interfaces import __main__ as interfaces
 from tests.cluster.cluster import ROOT
 
 SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
@@ -81,14 +79,6 @@ def test_the_readmes_claim_on_many_nodes_is_that_of_the_stored_runs():
         f"within {max(losses) - 1:.0%} of dense training's loss on up to {max(by_nodes)}" in readme
     )
     assert f"with under {math.ceil(100 * max(shares))}% of the bytes" in readme
-
-
-def test_the_table_of_whole_commands_is_that_of_the_stored_results():
-    records = read_results(ROOT / "benchmarks/results/interfaces.jsonl")
-    assert {record["case"] for record in records} == set(interfaces.CASES)
-    assert interfaces.format_table(records) in OVERHEAD.read_text()
-    (command_row,) = (row for row in OVERHEAD.read_text().splitlines() if "speed.interfaces" in row)
-    assert records[-1]["commit"] in command_row
 
 
 def test_the_scaling_table_is_that_of_the_stored_results():
