@@ -6,6 +6,7 @@ import typer
 
 from hpctrain.cli.arguments import Best, Checkpoint, Json, SetOption
 from hpctrain.cli.console_output import print_escaped, unmute_stderr_on_all_ranks
+from hpctrain.cli.fast_imports import importing_without_gc
 from hpctrain.cli.saved_config import load_run_config
 
 _EVALUATION_OVERRIDES = (
@@ -31,7 +32,8 @@ def evaluate(
     import json
     from dataclasses import asdict
 
-    from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+    with importing_without_gc():
+        from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
     from hpctrain.errors import EXIT_COMPLETE, UsageError
     from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.runs.metrics.metrics_file import format_metric

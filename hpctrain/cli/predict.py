@@ -12,6 +12,7 @@ import typer
 
 from hpctrain.cli.arguments import Best, RunArgument, SetOption
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
+from hpctrain.cli.fast_imports import importing_without_gc
 from hpctrain.cli.saved_config import load_run_config
 from hpctrain.errors import UsageError
 from hpctrain.host.launcher_env import detect_launcher_from_env
@@ -64,7 +65,8 @@ def predict(
     """
     if (detect_launcher_from_env().size or 1) > 1:
         raise UsageError("predict runs in one process: start it without mpirun or srun")
-    from hpctrain.analysis.predict.predictions import write_predictions
+    with importing_without_gc():
+        from hpctrain.analysis.predict.predictions import write_predictions
     from hpctrain.analysis.predict.trained_model import check_configured_run, load_trained_model
     from hpctrain.cli.earlier_outputs import is_predictions
     from hpctrain.cli.output_files import check_output_file

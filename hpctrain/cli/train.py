@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -10,6 +9,7 @@ from typing import Annotated
 import typer
 
 from hpctrain.cli.arguments import ConfigArgument, SetOption, Walltime
+from hpctrain.cli.fast_imports import importing_without_gc
 from hpctrain.cli.startup_output import unmute_output
 from hpctrain.transport.start_order import start_mpi_if_first
 
@@ -53,12 +53,9 @@ def train(
         # Reject a bad value before importing torch, which takes seconds.
         parse_duration_option("--walltime", walltime)
     start_mpi_if_first()
-    # Garbage collection during the imports would cost each rank 0.3 s and find nothing.
-    gc.disable()
-    from hpctrain.trainer.entrypoint import parse_start_options, train_and_get_exit_code
+    with importing_without_gc():
+        from hpctrain.trainer.entrypoint import parse_start_options, train_and_get_exit_code
 
-    gc.freeze()
-    gc.enable()
     allow_on_demand()
 
     options = parse_start_options(out=out, resume=resume, walltime=walltime, dry_run=dry_run)

@@ -51,6 +51,7 @@ class HeapTrimmer:
         self._libc.sbrk.argtypes = [ctypes.c_ssize_t]
         self._libc.sbrk.restype = ctypes.c_size_t
         self._end_before_trim: int = self._libc.sbrk(0)
+        self._checked_end = self._end_before_trim
         self._steps = 0
 
     def trim_if_grown(self) -> None:
@@ -60,8 +61,9 @@ class HeapTrimmer:
         if self._steps <= _SETTLING_STEPS:
             self._end_before_trim = end
         growth_bytes = end - self._end_before_trim
-        if growth_bytes <= 0:
+        if growth_bytes <= 0 or end == self._checked_end:
             return
+        self._checked_end = end
         peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
         if growth_bytes > _GROWTH_SHARE * peak_bytes:
             self._end_before_trim = end

@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import partial
 
 import numpy as np
 import torch
@@ -487,19 +487,11 @@ def _backward_micro_batch(
         )
     if terms and logs_terms:
         ctx.loss_terms.add(terms, batch.scale, weight=len(loss_B))
+    loss = loss_B.sum()
+    correct = correct_B.sum()
+    if batch.scale != 1:
+        loss = loss * batch.scale
+        correct = correct * batch.scale
     ctx.clipping.scale_residual_if_outlier()
-    # Giving the factor as the gradient saves autograd three operations.
-    factor_B = _loss_factor(
-        loss_B.shape, loss_B.dtype, loss_B.device, batch.batch_replica, batch.scale
-    )
-    loss_B.backward(factor_B)
-    sums = torch.stack([loss_B.detach().sum(), correct_B.sum()])
-    return (sums if batch.scale == 1 else sums * batch.scale).double()
-
-
-@lru_cache(maxsize=8)
-def _loss_factor(
-    shape: torch.Size, dtype: torch.dtype, device: torch.device, samples: int, scale: float
-) -> Tensor:
-    """Return scale / samples for each loss of a micro-batch, rounded as autograd would round it."""
-    return (torch.ones((), dtype=dtype, device=device) / samples * scale).expand(shape)
+    (loss / batch.batch_replica).backward()
+    return torch.stack([loss.detach(), correct]).double()
