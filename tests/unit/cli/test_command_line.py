@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
+import mpi4py
 import pytest
 
 from hpctrain.cli.main import run_command_line
@@ -78,6 +80,8 @@ def test_tab_completes_commands_and_options(typed, offered):
 @pytest.mark.slow
 def test_a_missing_mpi_library_gives_a_one_line_error_with_advice(tmp_path):
     """This happens when a user forgets to load the site's MPI module."""
+    if not any(Path(mpi4py.__file__).parent.glob("MPI.openmpi.*")):
+        pytest.skip("this mpi4py was compiled for one MPI, and ignores MPI4PY_LIBMPI")
     done = subprocess.run(
         [sys.executable, "-m", "hpctrain", "train", "--out", tmp_path / "run"],
         env={**os.environ, "MPI4PY_LIBMPI": str(tmp_path / "libmpi.so")},

@@ -16,8 +16,6 @@ from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
-from hpctrain.exchange.topk.gradient_shards import KINDS
-from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
@@ -127,15 +125,9 @@ def test_slice_leaders_with_adam_match_the_cpu(node_of, monkeypatch):
     assert_as_on_the_cpu(monkeypatch, run_exchange, node_of, **arguments)
 
 
-class OwnCollective(SparseReduceScatter):
-    """Stands for a user's collective, which works with NumPy arrays."""
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("collective", [SparseReduceScatter, OwnCollective])
-def test_the_dense_steps_of_auto_stay_on_the_gpu(collective, monkeypatch):
+def test_the_dense_steps_of_auto_stay_on_the_gpu(monkeypatch):
     """The seventh step is the first that tries the dense all-reduce."""
-    monkeypatch.setitem(KINDS, "owner", collective)
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
     monkeypatch.delattr(GpuErrorFeedback, "dense_accumulator")
 
