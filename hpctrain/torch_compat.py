@@ -182,6 +182,9 @@ def gpu_uuid_from_nvml(index: int) -> str | None:
 
 # Optimizers
 
+fused_adamw = torch._fused_adamw_
+"""The kernel of `AdamW(fused=True)`, for tensors of one device and dtype. It counts no step."""
+
 
 def supports_step_hooks(optimizer: object) -> bool:
     """Return True if step hooks can be registered on the optimizer.

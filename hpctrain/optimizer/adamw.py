@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.optim.adamw import adamw
 
+from hpctrain import torch_compat
 from hpctrain.noise.optimizer_metric import SecondMoment
 from hpctrain.optimizer.base import Optimizer
 from hpctrain.optimizer.first_moment import FirstMoment
@@ -58,16 +59,11 @@ class AdamWOptimizer(Optimizer):
                 # b2'^t right, and compensate its effect on 1 - b1^t in the learning rate.
                 t = (self._samples - group.samples_missed) / batch
                 factor = (1.0 - self._b1**t) / (1.0 - self._b1**updates)
-            group.steps_R.fill_(t - 1.0)  # torch adds 1 before it uses the count
-            params, grads, exp_avgs, exp_avg_sqs = group.pieces
-            adamw(
-                params,
-                grads,
-                exp_avgs,
-                exp_avg_sqs,
+            group.steps_R.fill_(float(np.float32(t - 1.0) + np.float32(1.0)))  # as torch rounds it
+            torch_compat.fused_adamw(
+                *group.pieces,
                 [],  # max_exp_avg_sqs, which only AMSGrad needs
                 group.state_steps,
-                fused=True,
                 amsgrad=False,
                 beta1=self._b1,
                 beta2=self._b2 ** self._momentum_decay_exponent(batch),
@@ -142,9 +138,13 @@ class AdamWOptimizer(Optimizer):
             owned = [pair for run, k in runs if k == key for pair in self._local_shard_slices(run)]
             if not owned:
                 continue
-            pieces = [[v[in_flat] for in_flat, _ in owned] for v in (flat.params_P, flat.grads_P)]
-            vectors = self.vectors.values()
-            pieces += [[vector[in_state] for _, in_state in owned] for vector in vectors]
+            in_flat, in_state = zip(*owned, strict=True)
+            pieces = (
+                [flat.params_P[part] for part in in_flat],
+                [flat.grads_P[part] for part in in_flat],
+                [self.vectors["exp_avg"][part] for part in in_state],
+                [self.vectors["exp_avg_sq"][part] for part in in_state],
+            )
             steps_R = torch.zeros(len(owned), dtype=torch.float32, device=flat.params_P.device)
             self._groups.append(_FusedAdamWGroup(pieces, steps_R, list(steps_R), *key))
 
@@ -153,10 +153,10 @@ class AdamWOptimizer(Optimizer):
 class _FusedAdamWGroup:
     """The parameter slices that one call of the fused AdamW kernel updates."""
 
-    pieces: list[list[Tensor]]
-    """Four lists of views: parameters, gradients, first moments and second moments."""
+    pieces: tuple[list[Tensor], list[Tensor], list[Tensor], list[Tensor]]
+    """The views of the parameters, gradients, first moments and second moments."""
     steps_R: Tensor
-    """The number of previous updates, once for each slice."""
+    """The number of this update, once for each slice."""
     state_steps: list[Tensor]
     """Scalar views of `steps_R`, in the form that the kernel takes."""
     weight_decay: float

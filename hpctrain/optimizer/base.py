@@ -1,12 +1,11 @@
 """Base class of the optimizers that update the flat parameter vector.
 
-Updates call torch's fused kernels through the functional interface, on as few tensors as possible:
-one for the entire vector or, if AdamW's weight decay excludes some parameters, one per run of
-adjacent parameters with equal settings. On one CPU core this takes 0.07 ms for 0.4 M parameters
-with SGD and 0.8 ms for 1.8 M with AdamW, compared with 0.2 and 2.9 ms for `foreach=True` on
-separate parameters. No `torch.optim.Optimizer` is created, because the first one in a process
-imports torch's compiler: 800 of 2,350 modules, and a quarter of the time from mpirun to the first
-step.
+Updates call torch's fused kernels, on as few tensors as possible: one for the entire vector or, if
+AdamW's weight decay excludes some parameters, one per run of adjacent parameters with equal
+settings. On one CPU core this takes 0.07 ms for 0.4 M parameters with SGD and 0.8 ms for 1.8 M with
+AdamW, compared with 0.2 and 2.9 ms for `foreach=True` on separate parameters. No
+`torch.optim.Optimizer` is created, because the first one in a process imports torch's compiler: 800
+of 2,350 modules, and a quarter of the time from mpirun to the first step.
 """
 
 from __future__ import annotations

@@ -92,12 +92,12 @@ class StepLogger:
                 f"no gradient reaches {listed}. If that is intended, freeze "
                 "these parameters (requires_grad = False), so that they cost no memory or traffic"
             )
-        can_quantize = ctx.config.exchange.exact and ctx.config.train.dtype == "float32"
         network_bound = (
             totals.steps_timed > _MIN_TIMED_STEPS
             and totals.exchange_s > _MAX_WAIT_SHARE * totals.step_s
+            and ctx.comm.topology.n_nodes > 1
         )
-        if can_quantize and network_bound and ctx.comm.topology.n_nodes > 1:
+        if network_bound and ctx.config.exchange.exact and ctx.config.train.dtype == "float32":
             yield (
                 "waiting for gradients takes more than a tenth of the time: exchange.wire_dtype = "
                 '"auto" sends them in fewer bits where that is faster'

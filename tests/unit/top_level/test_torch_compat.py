@@ -169,6 +169,20 @@ def test_the_wrappers_of_private_optimizer_apis_work():
     scheduler.step()  # a warning about the order of the steps would be an error here
 
 
+def test_the_fused_kernel_makes_the_step_of_adamw():
+    weight = nn.Parameter(torch.tensor([1.0, -2.0]))
+    weight.grad = torch.tensor([0.5, 3.0])
+    ours, step = weight.detach().clone(), torch.ones(())
+    tensors = [ours], [weight.grad], [torch.zeros(2)], [torch.zeros(2)], [], [step]
+    settings = {"lr": 0.1, "weight_decay": 0.5, "eps": 1e-8, "amsgrad": False, "maximize": False}
+
+    compat.fused_adamw(*tensors, beta1=0.9, beta2=0.999, **settings)
+    torch.optim.AdamW([weight], fused=True, **settings).step()
+
+    assert torch.equal(ours, weight)
+    assert step == 1
+
+
 def test_the_wrappers_of_private_dataloader_apis_work():
     loader = DataLoader(range(6), batch_size=2)
     iterator = getattr(loader, compat.GET_ITERATOR)()
