@@ -399,12 +399,13 @@ def _find_totals_label(frame: Any) -> str:
         last = column.iloc[-1]
         if not isinstance(last, str):
             continue
-        others = {to_unicode_nfc(str(text).strip()) for text in above.dropna().unique()}
-        if to_unicode_nfc(last.strip()) in others:
-            continue
-        numbers = pandas.to_numeric(above, errors="coerce").notna().all()
+        others = above.dropna().astype(str).str.strip().unique()
         has_few_categories = len(others) <= len(above) // 4
-        if numbers or has_few_categories or _SUMMARY.fullmatch(last.strip()):
+        # A column of names fails this test in its first cell, so the others are not parsed.
+        parsed = (pandas.to_numeric(part, errors="coerce") for part in (above.head(1), above))
+        numbers = all(part.notna().all() for part in parsed)
+        may_be_label = numbers or has_few_categories or _SUMMARY.fullmatch(last.strip())
+        if may_be_label and to_unicode_nfc(last.strip()) not in map(to_unicode_nfc, others):
             return f'{name} holds "{last[:40]}" in the last row only, like a row of sums'
     return ""
 

@@ -571,12 +571,11 @@ def encode_targets(
     """
     text = [column.name for column in columns if column.dtype != np.float64]
     values = columns[0].to_numpy()
-    kinds, classes = np.unique(values, return_inverse=True)
-    distinct = np.unique(values[is_train])
     if text or config.classes:
         has_classes = True
     else:
         # Classes are a few whole numbers, with at least four rows each on average.
+        distinct = np.unique(values[is_train])
         is_few = len(distinct) <= min(_MAX_INT_CLASSES, is_train.sum() // 4)
         has_classes = bool(is_few and (distinct % 1 == 0).all())
     default_task = "classification" if len(columns) == 1 and has_classes else "regression"
@@ -595,6 +594,7 @@ def encode_targets(
             f"data.targets names {len(columns)} columns, but a classification has one column; "
             'name only one, or set data.task = "regression"'
         )
+    classes, kinds = columns[0].factorize(sort=True)  # unlike NumPy, it sorts only distinct texts
     names = [str(kind) if text else f"{kind:.15g}" for kind in kinds]
     if spelled is not None and not text and spelled.dtype.kind != "f":
         names, classes = _name_classes_as_spelled(spelled, values, is_train, config.classes)
