@@ -9,7 +9,7 @@ the MPI communicator.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -41,7 +41,6 @@ def run_threads(
     fn: Callable[[Communicator], Result],
     *,
     node_of: Sequence[int] | None = None,
-    interleave: Iterable[int] = (),
     only_waits: bool = False,
 ) -> list[Result]:
     """Run `fn(comm)` on `size` ranks simulated as threads, and return the results in rank order.
@@ -52,7 +51,6 @@ def run_threads(
         size: Number of ranks.
         fn: The function that each rank runs.
         node_of: The label of each rank's simulated node; by default all share one node.
-        interleave: Ranks to prefer at successive context switches; see `RankThreadScheduler`.
         only_waits: Switch ranks only when one must wait or polls, not at every communicator
             call. This is much faster, and gives the same results unless they depend on timing.
 
@@ -66,7 +64,7 @@ def run_threads(
             f"run_threads needs at least one rank and a node for each; got size {size} and "
             f"node_of {node_of}"
         )
-    scheduler = RankThreadScheduler(size, interleave, only_waits=only_waits)
+    scheduler = RankThreadScheduler(size, only_waits=only_waits)
     topology = Topology.from_node_labels(node_of or [0] * size)
     group = SharedThreadCommState(scheduler, topology, tuple(range(size)))
     results: list[Any] = [None] * size

@@ -10,7 +10,7 @@ from __future__ import annotations
 import copy
 import ctypes
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from threading import Event, Lock, Thread
 from typing import Any
@@ -131,18 +131,13 @@ class RankThreadScheduler:
 
     Args:
         size: Number of ranks.
-        interleave: Ranks to prefer at successive context switches. If that rank is blocked, or the
-            sequence has ended, the next runnable rank in rank order runs.
         only_waits: Switch only when the running rank must wait for another one, or polls.
     """
 
-    def __init__(
-        self, size: int, interleave: Iterable[int] = (), *, only_waits: bool = False
-    ) -> None:
+    def __init__(self, size: int, *, only_waits: bool = False) -> None:
         self.size = size
         self.only_waits = only_waits
         self.failure: BaseException | None = None
-        self._script = iter(interleave)
         self._gates = [_make_acquired_lock() for _ in range(size)]
         self._waiting: list[_RankWakeupCondition | None] = [None] * size
         self._finished = [False] * size
@@ -240,14 +235,11 @@ class RankThreadScheduler:
 
         If all remaining ranks are blocked, a `DeadlockError` is stored in `failure`.
         """
-        scripted = next(self._script, None)
         in_turn = [(rank + step) % self.size for step in range(1, self.size + 1)]
         alive = [other for other in in_turn if not self._finished[other]]
         if not alive:
             return None
         if self.failure is None:
-            if scripted in alive and self._is_runnable(scripted):
-                return scripted
             for other in alive:
                 if self._is_runnable(other):
                     return other

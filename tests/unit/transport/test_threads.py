@@ -139,7 +139,7 @@ def test_ranks_run_one_at_a_time_and_repeatably() -> None:
     assert sorted(first[:3]) == [(0, 0), (1, 0), (2, 0)]
 
 
-def test_the_interleave_argument_controls_the_order_of_ranks() -> None:
+def test_polling_ranks_take_turns() -> None:
     def body(comm: Communicator, order: list[int]) -> None:
         box = comm.mailbox()
         for _ in range(3):
@@ -149,10 +149,6 @@ def test_the_interleave_argument_controls_the_order_of_ranks() -> None:
     order: list[int] = []
     run_threads(2, partial(body, order=order))
     assert order == [1, 0, 1, 0, 1, 0] or order == [0, 1, 0, 1, 0, 1]
-    scripted: list[int] = []
-    run_threads(2, partial(body, order=scripted), interleave=[0, 0, 1, 1, 1, 1, 1, 1])
-    assert scripted != order
-    assert sorted(scripted) == [0, 0, 0, 1, 1, 1]
 
 
 def draws(comm: Communicator) -> list[float]:
