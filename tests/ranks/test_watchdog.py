@@ -47,6 +47,7 @@ def watch(
     abort_s: float | None = None,
     also: Callable[[str], object] = lambda message: None,
     start: Callable[[], str] | None = None,
+    bucket: int = -1,
 ) -> tuple[Watchdog, list[str], list[int]]:
     """Return a watchdog, its messages (also passed to `also`) and the codes it aborts with."""
     messages: list[str] = []
@@ -64,6 +65,7 @@ def watch(
         report,
         codes.append,
         heartbeat_s=HEARTBEAT_S,
+        bucket=lambda: bucket,
         startup_phase=start,
     )
     assert dog.note is None
@@ -76,13 +78,15 @@ def test_the_missing_rank_is_named(missing: int, comm: Communicator, rank_tmp_pa
     """By rank 0, also when it is rank 0 that all others wait for."""
     marker = rank_tmp_path / "told"
     dog, messages, codes = watch(
-        comm, also=lambda message: marker.touch() if "wait for 1" in message else None
+        comm,
+        also=lambda message: marker.touch() if "wait for 1" in message else None,
+        bucket=-1 if comm.rank == missing else 1,
     )
     if comm.rank == missing:
         dog.mark_progress(7, "compute")
         wait_until(marker.exists)  # nobody else can tell: all others wait for this rank
     else:
-        dog.mark_progress(7, "exchange", 1)
+        dog.mark_progress(7, "exchange")
     comm.barrier()
     dog.mark_progress(8, "compute")
     dog.close()

@@ -151,7 +151,6 @@ class Watchdog:
         self._compiled_at_s = last_compiled_at_s()
         self._step = -1 if startup_phase else 0  # -1 means before the first step
         self._phase = "start"
-        self._bucket_index = -1
         self._startup_phase = startup_phase or (lambda: "")
         self._activity = ProcessActivityMonitor()
         self._limits_only_startup = comm.size == 1 and startup_phase is not None
@@ -239,7 +238,7 @@ class Watchdog:
         self._bucket = bucket
         self._asynchronous = asynchronous
 
-    def mark_progress(self, step: int, phase: str, bucket_index: int = -1) -> None:
+    def mark_progress(self, step: int, phase: str) -> None:
         """Reset the hang timer, and record the step and phase that training has reached.
 
         This is very cheap. Local.
@@ -247,11 +246,9 @@ class Watchdog:
         Args:
             step: Number of completed steps.
             phase: Name of the phase for messages, such as "compute" or "exchange".
-            bucket_index: The current gradient bucket, if the loop knows it.
         """
         self._step = step
         self._phase = phase
-        self._bucket_index = bucket_index
         self._progress_at_s = time.monotonic()
 
     def mark_step_phase(self, phase: str) -> None:
@@ -485,7 +482,6 @@ class Watchdog:
             self._compiled_at_s = compiled_at_s
             self._progress_at_s = time.monotonic()
         bucket = self._bucket()
-        bucket = self._bucket_index if bucket < 0 else bucket
         idle_s = time.monotonic() - self._progress_at_s
         return RankProgressStatus(step, phase, bucket, idle_s, waits, at)
 
