@@ -30,8 +30,6 @@ from hpctrain.compress.kernel_store import KernelStore, report_compilation
 from hpctrain.errors import BackendError
 from hpctrain.transport.failure_detection.compilation import count_as_compiling
 
-log = logging.getLogger(__name__)
-
 _OPTIONS = {"nogil": True, "error_model": "numpy"}
 _IRRELEVANT_SETTINGS = ("CACHE", "CUDA", "THREAD")
 """Words in the names of those settings of numba that do not change a kernel's code."""

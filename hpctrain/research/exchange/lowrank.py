@@ -47,14 +47,13 @@ class LowRankFactors:
 
     Attributes:
         residual_N: All residuals E, concatenated.
-        p_N, q_sum_N: The buffers that the caller all-reduces in place.
+        q_sum_N: The buffer that the caller all-reduces in place, as it does `p_N`.
         q_N: All Q factors that the next step starts from. They are initialized with normal random
             numbers from a fixed seed, so they are identical on all ranks.
         q_slices: The slice of each matrix in `q_N`.
     """
 
     def __init__(self, grads: Sequence[Tensor], ks: Sequence[int], p_N: Tensor) -> None:
-        self.p_N = p_N
         self.residual_N = p_N.new_zeros(sum(grad.numel() for grad in grads))
         n_q = sum(grad.shape[1] * k for grad, k in zip(grads, ks, strict=True))
         generator = torch.Generator().manual_seed(0)
