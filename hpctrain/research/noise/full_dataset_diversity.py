@@ -34,7 +34,6 @@ def measure_diversity(
     *,
     count: int | None = None,
     seed: int = 0,
-    epoch: int = 0,
     chunk: int | None = None,
     tell: Callable[[], None] = lambda: None,
 ) -> GradientDiversity:
@@ -50,11 +49,10 @@ def measure_diversity(
     Args:
         flat: The model.
         spec: Description of the dataset, which selects the loss.
-        samples: The dataset.
+        samples: The dataset. Its augmentation, if there is any, is that of the first epoch.
         comm: The ranks that share the work.
         count: Number of samples to draw without replacement; None for all.
         seed: Seed for drawing them; identical on all ranks.
-        epoch: The epoch whose data augmentation is applied, if there is any.
         chunk: Number of samples processed at once; None for as many as fit 64 MiB of float32.
         tell: Progress callback, called after each chunk.
 
@@ -71,9 +69,7 @@ def measure_diversity(
     sums = torch.zeros(len(sizes) + sum(sizes), dtype=torch.float64)
     sq_L, sum_P = sums.split([len(sizes), sum(sizes)])
     device = flat.params_P.device
-    for part in _iter_per_sample_grads(
-        per_sample, samples, chosen[start:end], epoch, chunk, device
-    ):
+    for part in _iter_per_sample_grads(per_sample, samples, chosen[start:end], chunk, device):
         sq_L += part.squares().sum(0).cpu()
         sum_P += part.total().cpu()
         tell()
@@ -94,7 +90,6 @@ def measure_effective_rank(
     *,
     count: int,
     seed: int = 0,
-    epoch: int = 0,
     chunk: int | None = None,
 ) -> float:
     """Measure the effective rank (grad_erank) of the gradients of `count` random samples.
@@ -111,9 +106,7 @@ def measure_effective_rank(
     device = flat.params_P.device
 
     def block_gradients(block: slice) -> PerSampleGradients:
-        (gradients,) = _iter_per_sample_grads(
-            per_sample, samples, chosen[block], epoch, size, device
-        )
+        (gradients,) = _iter_per_sample_grads(per_sample, samples, chosen[block], size, device)
         return gradients
 
     gram_MM = torch.zeros(count, count, dtype=torch.float64)
@@ -158,14 +151,13 @@ def _iter_per_sample_grads(
     per_sample: PerSample,
     samples: Samples,
     indices: np.ndarray,
-    epoch: int,
     chunk: int | None,
     device: torch.device,
 ) -> Iterator[PerSampleGradients]:
     """Yield the per-sample gradients of the samples at `indices`, one chunk at a time."""
 
     def read(rows: np.ndarray) -> list[BatchData]:
-        return [part.to(device) for part in samples.batch(rows, epoch)]
+        return [part.to(device) for part in samples.batch(rows, 0)]
 
     size = chunk or per_sample.chunk()
     for start in range(0, len(indices), size):
