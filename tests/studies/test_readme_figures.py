@@ -15,6 +15,7 @@ from benchmarks.convergence import (
 )
 from benchmarks.figures import format_rate
 from benchmarks.speed import node_scaling, real_model_step, short_step
+from benchmarks.speed.interfaces import __main__ as interfaces
 from tests.cluster.cluster import ROOT
 
 SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
@@ -34,6 +35,13 @@ def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
 def test_the_table_of_short_steps_is_that_of_the_stored_results():
     results = json.loads((ROOT / "benchmarks/results/short_step.json").read_text())
     assert short_step.format_table(results) in OVERHEAD.read_text()
+
+
+def test_the_table_of_whole_commands_is_that_of_the_stored_results():
+    lines = (ROOT / "benchmarks/results/interfaces.jsonl").read_text().splitlines()
+    records = [json.loads(line) for line in lines]
+    assert {record["case"] for record in records} == set(interfaces.CASES)
+    assert interfaces.format_table(records) in OVERHEAD.read_text()
 
 
 def list_comparisons():
