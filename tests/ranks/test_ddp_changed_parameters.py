@@ -29,9 +29,9 @@ EXCHANGES = {
 
 
 def train(world, out, exchange, change, stop_at=None, *, kind=torch.optim.AdamW, named=False):
-    """Train for three epochs of two steps. The second and the third each begin with a change."""
+    """Train for three epochs of two steps. The second and the third may begin with a change."""
     net = Net()
-    net.body.requires_grad_(change != "wrapped_again")
+    net.body.requires_grad_(not change.startswith("wrapped"))
     model = DistributedDataParallel(net, find_unused_parameters=change == "frozen_inside")
     net.body.requires_grad_(change == "added")
     list_parameters = nn.Module.named_parameters if named else nn.Module.parameters
@@ -43,10 +43,10 @@ def train(world, out, exchange, change, stop_at=None, *, kind=torch.optim.AdamW,
         with hpctrain.track(model, optimizer, out=out, **keys) as track:
             for epoch in track.epochs(3):
                 loader.sampler.set_epoch(epoch)
-                if epoch:
+                if epoch == 1 or (epoch == 2 and change != "wrapped_once"):
                     layer = net.body[4 - 2 * epoch].requires_grad_(True)
                     optimizer.add_param_group({"params": list_parameters(layer)})
-                    if change == "wrapped_again":
+                    if change.startswith("wrapped"):
                         model = DistributedDataParallel(net)
                 for x, y in loader:
                     net.zero_grad()
@@ -72,6 +72,15 @@ def test_a_stop_after_each_step_keeps_the_weights(world, folder, exchange, chang
     for step in range(1, 6):
         assert train(world, folder / "parts", exchange, change, step) is None
     assert torch.equal(train(world, folder / "parts", exchange, change), whole)
+
+
+@pytest.mark.ci_ranks(3)  # the sum of two ranks is the same in any order of the buckets
+@pytest.mark.parametrize("change", ["wrapped_again", "wrapped_once"])
+def test_the_buckets_of_a_new_wrapper_are_restored(world, folder, change):
+    job = partial(train, world, exchange="plain", change=change)
+    assert job(folder / "parts", stop_at=3) is None
+    assert job(folder / "parts", stop_at=5) is None
+    assert torch.equal(job(folder / "parts"), job(folder / "whole"))
 
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch warns while it imports the class

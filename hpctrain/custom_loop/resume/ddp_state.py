@@ -5,7 +5,7 @@ torch has no public interface for this; the private attributes are read through 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -14,6 +14,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from hpctrain import torch_compat
+from hpctrain.custom_loop.model.checkpointed_model import unwrap_model
 from hpctrain.errors import UsageError
 from hpctrain.migrations.scripts import name_bucket_order
 from hpctrain.state import strip_wrapper_prefixes
@@ -56,6 +57,18 @@ class BucketOrder:
         self._ddp = ddp
         self._rebuilt: list[Tensor] = []
         """The parameters in bucket order, cached because asking DDP reallocates all buckets."""
+        self._first_names = _list_reduced_names(ddp)
+
+    def follow_wrapper(
+        self, initialize: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any
+    ) -> None:
+        """Create a DDP wrapper, and follow it if it wraps the model again with other layers."""
+        initialize(ddp, *args, **kwargs)
+        # A wrapper of the same layers may only serve a validation.
+        is_same_model = unwrap_model(ddp) is unwrap_model(self._ddp)
+        if is_same_model and _list_reduced_names(ddp) != self._first_names:
+            self._ddp = ddp
+            self._rebuilt = []
 
     def save(self, tracked: Iterable[object]) -> list[str]:
         """Return the parameter names in bucket order; [] if it cannot be restored. Collective.
@@ -79,9 +92,8 @@ class BucketOrder:
     def restore(self, order: Sequence[str | int]) -> None:
         """Make DDP rebuild its buckets now, in the order that `save` has returned. Collective."""
         named = self._named_parameters()
-        names = list(named)
-        saved = name_bucket_order(order, names)
-        reduced = [name for name in names if _is_reduced_by_ddp(named[name])]
+        saved = name_bucket_order(order, list(named))
+        reduced = _list_reduced_names(self._ddp)
         # A script that has run a backward pass before `track` has decided the order itself.
         if torch_compat.rebuild_ddp_buckets(self._ddp) or set(saved) != set(reduced):
             return
@@ -134,6 +146,11 @@ def register_unfrozen_parameters(
             "unfreeze them before the model is wrapped"
         )
     torch_compat.rebuild_ddp_reducer(ddp)
+
+
+def _list_reduced_names(ddp: DistributedDataParallel) -> list[str]:
+    named = ddp.module.named_parameters()
+    return [strip_wrapper_prefixes(name) for name, p in named if _is_reduced_by_ddp(p)]
 
 
 def _is_reduced_by_ddp(parameter: Tensor) -> bool:

@@ -196,6 +196,8 @@ class LoopCheckpoints:
     def _restore_again(self) -> None:
         """Restore the checkpoint again, to undo the script's changes since `resume`. Collective."""
         self.setup.restore_requires_grad(self._record)
+        # The script may have wrapped its model again, at the start of the interrupted epoch.
+        self._state.restore_ddp_buckets(self._record.get("bucket_orders", "[]"))
         self._restore(self._restored, at_batch=True)
         self._data.refuse_changes()
         self.has_unsaved_update = False

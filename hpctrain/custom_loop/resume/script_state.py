@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch import distributed as dist
 from torch.utils.data import DataLoader
 
 from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
@@ -82,7 +83,7 @@ class ScriptCheckpointState:
         self.replicas = next((model.replicas for model in models if model.replicas), None)
         self.optimizers = [opt for model in models for opt in unwrap_optimizers(model.optimizer)]
         self.ddp_wrappers = [model.ddp for model in models if model.ddp is not None]
-        self._bucket_orders = [ddp_state.BucketOrder(wrapper) for wrapper in self.ddp_wrappers]
+        self.bucket_orders = [ddp_state.BucketOrder(wrapper) for wrapper in self.ddp_wrappers]
         self._reordering = ""
         """Which layers have changed places since the checkpoint that is being restored, if any."""
         self._has_ddp_replicas = self.replicas is not None and bool(self.ddp_wrappers)
@@ -115,7 +116,7 @@ class ScriptCheckpointState:
         self.rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
         self.found = FoundState(self)
         """Saves the schedulers, scalers and similar objects that the script has not given."""
-        for wrapper, order in zip(self.ddp_wrappers, self._bucket_orders, strict=True):
+        for wrapper, order in zip(self.ddp_wrappers, self.bucket_orders, strict=True):
             states = ddp_state.comm_hook_states(wrapper)
             # A hook keeps its state by bucket, so it is of use only with the same buckets.
             if states and order.can_be_restored(states):
@@ -373,12 +374,12 @@ class ScriptCheckpointState:
     def ddp_bucket_orders(self) -> str:
         """Return the order of the parameters in each DDP wrapper's buckets, as JSON. Collective."""
         saved = [*self.objects.values(), *(found.obj for found in self.found.hooks)]
-        return json.dumps([order.save(saved) for order in self._bucket_orders])
+        return json.dumps([order.save(saved) for order in self.bucket_orders])
 
     def restore_ddp_buckets(self, orders: str) -> None:
         """Rebuild DDP's buckets in their saved order, before any state is loaded. Collective."""
-        for order, saved in zip(self._bucket_orders, json.loads(orders), strict=False):
-            if saved:
+        for order, saved in zip(self.bucket_orders, json.loads(orders), strict=False):
+            if saved and dist.is_initialized():  # a complete run may have destroyed its group
                 order.restore(saved)
 
     def _tag_tensors_with_replica(self, parts: dict[str, State]) -> dict[str, State]:
