@@ -9,14 +9,14 @@ from torch import nn
 import hpctrain
 from hpctrain.custom_loop.handles.base_loop_handle import get_training_services
 from hpctrain.errors import EXIT_STOPPED
-from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
+from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk, wire_autotune
 from hpctrain.transport.threads import RankError, run_threads
 
 pytestmark = pytest.mark.slow
 
 STEPS = 9
 CHANGE = 4
-"""The step that begins with the change. "auto" would begin to time its formats five steps later."""
+"""The step that begins with the change."""
 EXCHANGES = {
     "dense": Dense(dense_backend="mpi"),
     "float16": Dense(dense_backend="mpi", wire_dtype="float16"),
@@ -31,6 +31,12 @@ EXCHANGES = {
     "delayed": Delayed(),
 }
 CHANGES = ["unfrozen", "added", "unfrozen_and_added", "added_later", "refrozen", "created"]
+
+
+@pytest.fixture(autouse=True)
+def no_timing_trials(monkeypatch):
+    """Keep "auto" at its first format, since its trials depend on timing and on the resumes."""
+    monkeypatch.setattr(wire_autotune, "_SETTLING_STEPS", STEPS + 1)
 
 
 def train(out, exchange, change, last_step=None):
