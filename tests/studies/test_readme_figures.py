@@ -59,9 +59,10 @@ def list_comparisons():
 
 def is_beyond_the_noise(ours, theirs):
     """The ranges of three seeds must not overlap, and the medians must differ by over a quarter."""
+    if not len(ours) == len(theirs) == 3:
+        return False
     faster, slower = sorted([ours, theirs], key=median)
-    is_apart = max(faster) < min(slower) and median(slower) > 1.25 * median(faster)
-    return is_apart and len(ours) == len(theirs) == 3
+    return max(faster) < min(slower) and median(slower) > 1.25 * median(faster)
 
 
 def test_the_readme_quotes_only_comparisons_beyond_the_noise():
