@@ -5,10 +5,10 @@ torch has no public interface for this; the private attributes are read through 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch import distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
@@ -57,17 +57,20 @@ class BucketOrder:
         self._ddp = ddp
         self._rebuilt: list[Tensor] = []
         """The parameters in bucket order, cached because asking DDP reallocates all buckets."""
-        self._first_names = _list_reduced_names(ddp)
+        self._first_names = _list_reduced_names(ddp.module)
 
-    def follow_wrapper(
-        self, initialize: Callable[..., None], ddp: Any, *args: Any, **kwargs: Any
-    ) -> None:
-        """Create a DDP wrapper, and follow it if it wraps the model again with other layers."""
-        initialize(ddp, *args, **kwargs)
+    def follow_wrapper(self, parent: nn.Module, name: str, child: nn.Module | None) -> None:
+        """Follow a new DDP wrapper of the model, if it averages other layers. Local.
+
+        torch calls this hook whenever a module gets a child.
+        """
+        if not isinstance(parent, DistributedDataParallel) or child is None:
+            return
+        if unwrap_model(child) is not unwrap_model(self._ddp):
+            return
         # A wrapper of the same layers may only serve a validation.
-        is_same_model = unwrap_model(ddp) is unwrap_model(self._ddp)
-        if is_same_model and _list_reduced_names(ddp) != self._first_names:
-            self._ddp = ddp
+        if _list_reduced_names(child) != self._first_names:
+            self._ddp = parent
             self._rebuilt = []
 
     def save(self, tracked: Iterable[object]) -> list[str]:
@@ -93,7 +96,7 @@ class BucketOrder:
         """Make DDP rebuild its buckets now, in the order that `save` has returned. Collective."""
         named = self._named_parameters()
         saved = name_bucket_order(order, list(named))
-        reduced = _list_reduced_names(self._ddp)
+        reduced = _list_reduced_names(self._ddp.module)
         # A script that has run a backward pass before `track` has decided the order itself.
         if torch_compat.rebuild_ddp_buckets(self._ddp) or set(saved) != set(reduced):
             return
@@ -148,8 +151,8 @@ def register_unfrozen_parameters(
     torch_compat.rebuild_ddp_reducer(ddp)
 
 
-def _list_reduced_names(ddp: DistributedDataParallel) -> list[str]:
-    named = ddp.module.named_parameters()
+def _list_reduced_names(module: nn.Module) -> list[str]:
+    named = module.named_parameters()
     return [strip_wrapper_prefixes(name) for name, p in named if _is_reduced_by_ddp(p)]
 
 

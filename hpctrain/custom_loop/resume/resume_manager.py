@@ -19,14 +19,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
+from torch.nn.modules.module import register_module_module_registration_hook
 
 from hpctrain.clock import ProgressSnapshot
 from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.core.collectives import broadcast_object
 from hpctrain.custom_loop.core.env_vars import WALLTIME_VAR
-from hpctrain.custom_loop.core.method_patches import observe_method
 from hpctrain.custom_loop.core.watchdog import TrainingLoopWatchdog
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import add_first_batch
@@ -223,8 +222,8 @@ class ResumeManager:
         for model in state.models:  # all of them, since the script may join one before the others
             self.exit_stack.callback(model.hooks.subscribe(Stage.RECORDS, listener))
         for order in state.bucket_orders:
-            observer = observe_method(DistributedDataParallel, "__init__", order.follow_wrapper)
-            self.exit_stack.enter_context(observer)
+            hook = register_module_module_registration_hook(order.follow_wrapper)
+            self.exit_stack.callback(hook.remove)
         self.checkpoints.watch_loaders(self.exit_stack)
         for loader in self.loaders.values():
             loader.set_batch_callback(partial(self.on_batch_boundary, loader))
