@@ -21,6 +21,7 @@ from hpctrain.analysis.critical_batch_search import find_critical_batch
 from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
+from hpctrain.research.exchange.quantize import QuantizeExchange
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -77,6 +78,14 @@ def array_file(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture
+def rounding_seed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """QSGD rounded with the seed 0 in 0.1.0, and a resume would take the run's own seed."""
+    if name == "0.1.0-3dc830d/quantise":
+        always_zero = property(lambda self: 0, lambda self, seed: None)
+        monkeypatch.setattr(QuantizeExchange, "_seed", always_zero, raising=False)
+
+
 def resume(
     run: Path, size: int, per_node: int = 1, overrides: Sequence[str] = ()
 ) -> dict[str, float]:
@@ -115,7 +124,7 @@ def count_ranks(name: str) -> tuple[int, int]:
         ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
-@pytest.mark.usefixtures("array_file")
+@pytest.mark.usefixtures("array_file", "rounding_seed")
 def test_a_run_restores_its_tensors_and_position_and_finishes(name, overrides, tmp_path, capsys):
     run = shutil.copytree(stored_path(name), tmp_path / "run")
     with record_restored() as restored, record_first_step() as first_step:
