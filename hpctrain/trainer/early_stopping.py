@@ -22,22 +22,9 @@ from hpctrain.transport.shared_errors import run_on_rank_zero
 _KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
 """The values of `evaluate.keep_best` for which it is known whether higher or lower is better."""
 _ERROR_WORDS = frozenset(
-    {
-        "loss",
-        "error",
-        "mae",
-        "mape",
-        "mse",
-        "rmse",
-        "nll",
-        "crps",
-        "perplexity",
-        "ppl",
-        "wer",
-        "fid",
-    }
+    {"loss", "error", "mae", "mape", "mse", "rmse", "nll", "crps", "perplexity", "ppl", "wer"}
 )
-"""A metric whose name ends with one of these words is better if it is lower."""
+"""A metric whose name ends with one of these is better if lower. "fid" may be a fidelity."""
 _REVERSING_WORD = re.compile("neg|minus|inv|skill|gain|improv|reduc|delta|^1$")
 """Such a word may turn an error into a score, as in "neg_mae"."""
 

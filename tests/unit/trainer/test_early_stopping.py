@@ -251,7 +251,20 @@ def test_keeping_the_highest_error_is_refused(name):
 
 
 @pytest.mark.parametrize(
-    "name", ["", "loss", "rmse", "-mae", "f1", "neg_mae", "1 - wer", "mse_skill", "answer", "%"]
+    "name",
+    [
+        "",
+        "loss",
+        "rmse",
+        "-mae",
+        "f1",
+        "neg_mae",
+        "1 - wer",
+        "mse_skill",
+        "answer",
+        "%",
+        "state_fid",
+    ],
 )
 def test_a_score_may_resemble_an_error(name):
     EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
