@@ -17,12 +17,7 @@ from typing import Any
 
 import torch
 
-from hpctrain.errors import (
-    BackendError,
-    DataError,
-    UsageError,
-    warn_user,
-)
+from hpctrain.errors import BackendError, DataError, UsageError, warn_user
 from hpctrain.models.hugging_face import is_hf_model, package_of
 from hpctrain.models.published_weights import map_published_names, to_published
 from hpctrain.redaction import redact_given_secrets
@@ -56,6 +51,8 @@ adapter's base model. The exception is [lora], whose config.json names the file 
 """
 _PUBLISHED_NAMES_FILE = "published_names.json"
 """Holds the result of `map_published_names`."""
+_WEIGHTS_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".pkl", ".h5", ".npy", ".npz")
+"""Such a file in `PRETRAINED_DIR` is the user's, because hpctrain saves no tensors there."""
 
 
 def has_hf_config(run_folder: Path) -> bool:
@@ -78,10 +75,14 @@ def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -
         preprocessors: Its tokenizer or other objects with a method `save_pretrained`.
 
     Raises:
+        UsageError: The user's own weights would be replaced.
         WriteError: The file system refuses the files.
     """
     if not has_adapter(module) and not is_hf_model(module):
         return
+    for file in (run_folder / PRETRAINED_DIR).rglob("*"):
+        if file.suffix in _WEIGHTS_SUFFIXES:
+            raise UsageError(f"{file} is in the folder that the run replaces; move it elsewhere")
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
         if has_adapter(module):

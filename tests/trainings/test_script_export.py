@@ -123,6 +123,8 @@ def test_a_scripts_own_files_in_pretrained_are_neither_deleted_nor_exported(base
     export(tmp_path / "run", f"{tmp_path}/export/")
     exported = load_file(tmp_path / "export" / "model.safetensors")
     assert torch.equal(exported["classifier.bias"], model.classifier.bias)
+    save_pretrained_files(tmp_path / "run", [SimpleNamespace(user_model=model)], [], step=0)
+    assert (tmp_path / "run" / "pretrained" / "model.safetensors").exists()
 
 
 def test_an_adapter_keeps_added_tokens_without_asking_the_hub(base, tmp_path, monkeypatch):
