@@ -76,6 +76,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
     from hpctrain.params.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.base_copy import read_base_tensors
     from hpctrain.runs.checkpoint import restore
+    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.runs.saved_model import SavedModel
 
     state = restore.load_model_from_checkpoint(checkpoint)
@@ -95,7 +96,8 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
         if not name.startswith(f"{EXTRA}.")
     }
     if digest := state.counters.get(BASE_KEY):
-        tensors |= read_base_tensors(checkpoint.resolve().parents[1], str(digest))
+        run_folder = find_enclosing_run_folder(checkpoint) or checkpoint.resolve().parents[1]
+        tensors |= read_base_tensors(run_folder, str(digest))
     extra = unpack_extra_state(state)
     tensors |= {name: value for name, value in extra.items() if isinstance(value, torch.Tensor)}
     for name, source in state.counters.items():

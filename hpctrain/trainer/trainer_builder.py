@@ -410,7 +410,7 @@ def build_model(
     stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
     start_summary = ""
     if run.lora:
-        run_folder = checkpoint.resolve().parents[1] if checkpoint else None
+        run_folder = find_enclosing_run_folder(checkpoint) if checkpoint else None
         module, start_summary = build_lora_model(run, data.spec, run_folder)
     elif checkpoint:
         module = build_module(run.model, data.spec, is_new_run=False)

@@ -208,8 +208,8 @@ def find_enclosing_run_folder(path: Path) -> Path | None:
 
     Such a folder is recognized by its config.toml.
     """
-    # A checkpoint lies two levels below its run: RUN/checkpoints/step-N.
-    for folder in (path, *path.resolve().parents[:2]):
+    # A checkpoint lies two levels below its run: RUN/checkpoints/step-N. Either may be a link.
+    for folder in (path, *path.resolve().parents[:2], *Path(os.path.abspath(path)).parents[:2]):
         if RunFolder(folder).config.is_file():
             return folder
     return None

@@ -314,3 +314,15 @@ def test_the_adapter_of_a_model_function_has_the_frozen_pooler_that_the_base_lac
     model = hpctrain.load("run")
     assert find_frozen_base(model) is None
     assert_adapter_loads("run", "SequenceClassification", model)
+
+
+def test_a_run_whose_checkpoints_are_behind_a_link_finds_its_base(tmp_path):
+    train(out="whole", steps=4)
+    train()
+    (tmp_path / "scratch").mkdir()
+    Path("run/checkpoints").symlink_to(shutil.move("run/checkpoints", tmp_path / "scratch"))
+    shutil.rmtree("gpt")
+    train(steps=4)
+    assert_same_weights("whole", "run")
+    assert run_command_line(["export", "run", "export"]) == 0
+    assert_same_weights("whole", "export")
