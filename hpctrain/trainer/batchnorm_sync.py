@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 import numpy as np
+from torch import nn
 
 from hpctrain.data.spec import DataSets
 from hpctrain.models.loss import per_sample_loss
@@ -90,8 +91,17 @@ class BatchNormSync:
         Collective over the replica.
         """
         inputs, targets = (part.to(self._flat.device) for part in self._padding)
+        # A synchronized layer records the other ranks' samples, but any other one the padding.
+        statistics = [
+            (buffer, buffer.clone())
+            for layer in self._flat.module.modules()
+            if hasattr(layer, "running_mean") and not isinstance(layer, nn.SyncBatchNorm)
+            for buffer in layer.buffers(recurse=False)
+        ]
         self.loss_weight = 0.0
         with autocast:
             loss_B, _ = per_sample_loss(self._flat.module, self._spec, inputs, targets)
         (0.0 * loss_B.sum()).backward()
         self.loss_weight = 1.0
+        for buffer, before in statistics:
+            buffer.copy_(before)

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import hpctrain
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.models.sync_batchnorm import TorchSyncBatchNorms
+from hpctrain.trainer.batchnorm_sync import BatchNormSync
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import run_threads
@@ -129,3 +130,24 @@ def test_a_run_that_began_with_local_statistics_keeps_them(run, tmp_path, monkey
     run(tmp_path / "resumed", 2, steps=6)
     assert_equal(run(tmp_path / "resumed", 2, steps=9), whole)
     assert capsys.readouterr().err.count("keeps normalizing each rank's samples") == 2
+
+
+def network_with_both_norms(spec):
+    return nn.Sequential(nn.BatchNorm1d(4), nn.SyncBatchNorm(4), nn.Linear(4, 2))
+
+
+def test_a_pass_on_padding_leaves_the_statistics_of_an_ordinary_layer(tmp_path, monkeypatch):
+    """Rank 0 makes two passes and rank 1 only one, so rank 1 adds a pass on padding."""
+    counts = []
+    pass_padding = BatchNormSync.pass_padding
+
+    def count_batches(self, autocast):
+        ordinary, synchronized, _ = self._flat.module
+        pass_padding(self, autocast)
+        counts.append((int(ordinary.num_batches_tracked), int(synchronized.num_batches_tracked)))
+        assert not ordinary.running_mean.any()
+
+    monkeypatch.setattr(BatchNormSync, "pass_padding", count_batches)
+    model = {"kind": f"{__name__}:network_with_both_norms"}
+    train(tmp_path, 2, steps=1, model=model, batch={"batch_global": 9, "micro_batch": 4})
+    assert counts == [(0, 1)]
