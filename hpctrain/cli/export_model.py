@@ -12,6 +12,7 @@ import typer
 
 from hpctrain.cli.arguments import Best, Checkpoint
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
+from hpctrain.cli.fast_imports import importing_without_gc
 from hpctrain.errors import UsageError, WriteError
 
 
@@ -29,17 +30,22 @@ def export(
     best: Best = False,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
-    from hpctrain.runs.best_model import find_best_model
     from hpctrain.runs.checkpoint import atomic_io, manifest
-    from hpctrain.runs.hf_model_files import has_hf_config, write_hf_folder
-    from hpctrain.runs.model_export import MODEL_FILE, export_model, read_model_for_export
-    from hpctrain.runs.status_text import read_last_step
+    from hpctrain.runs.checkpoint.background_tasks import run_in_background
 
-    if best:
+    # Hashing releases the GIL, so it overlaps with the import of torch.
+    verified = None if best else run_in_background(lambda: manifest.find_checkpoint_at_path(run))
+    with importing_without_gc():
+        from hpctrain.runs.best_model import find_best_model
+        from hpctrain.runs.hf_model_files import has_hf_config, write_hf_folder
+        from hpctrain.runs.model_export import MODEL_FILE, export_model, read_model_for_export
+        from hpctrain.runs.status_text import read_last_step
+
+    if verified is None:
         source, step = find_best_model(run)
         run_folder = run
     else:
-        checkpoint = manifest.find_checkpoint_at_path(run)
+        checkpoint = verified.result()
         source, step = checkpoint.path, checkpoint.step
         run_folder = source.parent.parent  # above checkpoints/
     pretrained = has_hf_config(run_folder)
