@@ -399,7 +399,7 @@ def _find_totals_label(frame: Any) -> str:
         last = column.iloc[-1]
         if not isinstance(last, str):
             continue
-        others = above.dropna().astype(str).str.strip().unique()
+        others = above.drop_duplicates().dropna().astype(str).str.strip().unique()
         has_few_categories = len(others) <= len(above) // 4
         # A column of names fails this test in its first cell, so the others are not parsed.
         parsed = (pandas.to_numeric(part, errors="coerce") for part in (above.head(1), above))

@@ -455,15 +455,14 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
     is_categorical = name in config.words and name not in config.targets
     if is_categorical or not pandas.api.types.is_numeric_dtype(column):
         texts = categorical.match_categories(column, known)
-        numbers = pandas.to_numeric(texts, errors="coerce")
-        is_word = numbers.isna() & texts.str.contains(_LETTER)
-        if is_categorical or is_word.all():
+        if is_categorical or _find_words(texts.drop_duplicates()).all():
             return texts
+        numbers = pandas.to_numeric(texts, errors="coerce")
         if numbers.isna().any():
             has_classes = config.classes or config.task == "classification"
             if name in config.targets and has_classes and texts.str.fullmatch(_CODE).all():
                 return texts
-            _raise_mixed_type_column(config, files, texts, numbers.notna(), is_word)
+            _raise_mixed_type_column(config, files, texts, numbers.notna(), _find_words(texts))
     numbers = numbers.astype(np.float64)
     limit = _get_magnitude_limit(config)
     if (sizes := np.abs(numbers.to_numpy())).max() > limit:
@@ -474,6 +473,13 @@ def _parse_column(config: NamedColumns, files: _Files, column: Any, known: Seque
             f"{limit:.2g}; correct the value, or use a larger unit"
         )
     return numbers
+
+
+def _find_words(texts: Any) -> Any:
+    """Return for each cell of a column of texts whether it has a letter and is no number."""
+    import pandas
+
+    return pandas.to_numeric(texts, errors="coerce").isna() & texts.str.contains(_LETTER)
 
 
 def _raise_mixed_type_column(
