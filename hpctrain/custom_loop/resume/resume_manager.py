@@ -395,6 +395,7 @@ class ResumeManager:
         self.checkpoints.random_replay.untracked_loaders.release()
         # The script may have changed its objects since `track`, so the first batch restores again.
         self._reach(Place.BATCH)
+        step = self.position.step
         self.listener.on_batch(loader)
         if self.measurement:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
@@ -408,7 +409,7 @@ class ResumeManager:
         if loader is not None:
             self.position.note_batch_request(loader)
             if self._counts_batches:
-                self._done = self.position.step
+                self._done = step
         # The code after a loader's last batch still belongs to that batch, and the other loaders'
         # epochs are about to be abandoned.
         has_next_batch = loader is None or not loader.is_exhausted
@@ -417,7 +418,7 @@ class ResumeManager:
             for tracked in self.loaders.values():
                 tracked.lookahead.count_step()
         # From here on, all ranks know the same about stop requests and the running checkpoint.
-        reduced = self._stops.poll(self.position.step)
+        reduced = self._stops.poll(step)
         self._watchdog.mark_step_phase("the loop")
         if reduced:
             self._run_manager.advance_async_checkpoint(self.position, reduced.saves)
@@ -427,7 +428,7 @@ class ResumeManager:
         # Skip the profiler when stopping, since ending its recording would delay the checkpoint.
         if not self._stops.stop_reason:
             self._run_manager.profiler.end_batch()
-        self._save_or_stop_if_due(begins_step=begins_step)
+        self._save_or_stop_if_due(step, begins_step=begins_step)
         self._run_manager.logger.update_status(self.position)
         if has_next_batch:
             self._run_manager.profiler.begin_batch()
@@ -446,9 +447,8 @@ class ResumeManager:
         self._has_warmed_up = True
         self._has_host_buffers = True
 
-    def _save_or_stop_if_due(self, *, begins_step: bool) -> None:
+    def _save_or_stop_if_due(self, step: int, *, begins_step: bool) -> None:
         """Start a checkpoint, or write one and exit, if all ranks are ready for it. Collective."""
-        step = self.position.step
         # Both conditions come from the poll, so all ranks enter the collective below, or none.
         if not self._stops.stop_reason and not self._run_manager.checkpointer.should_save(step):
             return

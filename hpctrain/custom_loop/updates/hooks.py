@@ -9,8 +9,8 @@ from __future__ import annotations
 import enum
 import inspect
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -238,11 +238,14 @@ class UpdateHooks:
         if "closure" not in kwargs and len(args) > 1:  # args[0] is the optimizer
             closure = args[1]
         step.has_closure = callable(closure)
-        with self._ending_on_error(step):
+        try:
             self._report(Event.STEP_CALLED, step)
             if not callable(closure):
                 self._report_gradients(step)
                 return None
+        except BaseException:
+            self._end_failed_step(step)
+            raise
         # The gradients exist only after the closure, so its wrapper reports them.
         wrapped = partial(self._evaluate, step, closure)
         if "closure" in kwargs:
@@ -252,7 +255,7 @@ class UpdateHooks:
     def _evaluate(
         self, step: OptimizerStep, closure: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
-        with self._ending_on_error(step):
+        try:
             self._report(Event.BEFORE_CLOSURE, step)
             step.is_in_closure = True
             with torch.enable_grad():
@@ -260,6 +263,9 @@ class UpdateHooks:
             step.is_in_closure = False
             step.evaluations += 1
             self._report_gradients(step)
+        except BaseException:
+            self._end_failed_step(step)
+            raise
         return step.loss
 
     def _report_gradients(self, step: OptimizerStep) -> None:
@@ -291,14 +297,6 @@ class UpdateHooks:
         if not any(step.is_in_closure for step in steps):
             for step in steps:
                 self._end_failed_step(step)
-
-    @contextmanager
-    def _ending_on_error(self, step: OptimizerStep) -> Iterator[None]:
-        try:
-            yield
-        except BaseException:
-            self._end_failed_step(step)
-            raise
 
     def _end_failed_step(self, step: OptimizerStep) -> None:
         """Report a step that has raised, after which torch calls no hook."""

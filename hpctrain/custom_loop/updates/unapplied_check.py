@@ -104,8 +104,8 @@ class UnappliedGradDetector:
             self._ran_forward = False
             if self._watched is not None:
                 self._has_stepped = True
-            self._watched = None
-            self._gradient_hook.close()
+                self._watched = None
+                self._gradient_hook.close()
             sampled = self._sample_parameters()
             self._applied = {p: GradientStamp(p.grad) for p in sampled if p.grad is not None}
 

@@ -58,6 +58,7 @@ class BackgroundFileWriter:
         self._error: Exception | None = None
         self._warned = False
         self._condition = threading.Condition()
+        self._is_pausing = False
         # The thread is a daemon, because a run that dies of an error must not wait for a slow disk.
         self._thread = threading.Thread(target=self._worker_loop, name="writer", daemon=True)
 
@@ -68,7 +69,8 @@ class BackgroundFileWriter:
             Exception: The exception of an earlier task.
         """
         with self._condition:
-            if not self._queue:
+            # Waking a pausing worker would only take the GIL from the training loop.
+            if not self._queue and not self._is_pausing:
                 self._condition.notify_all()
             self._queue[task] = None
             self._n_submitted += 1
@@ -122,7 +124,9 @@ class BackgroundFileWriter:
             with self._condition:
                 self._n_finished = n_submitted
                 self._condition.notify_all()
+                self._is_pausing = True
                 self._condition.wait_for(self._is_awaited, _PAUSE_S)
+                self._is_pausing = False
 
     def _is_awaited(self) -> bool:
         return self._closing or self._n_awaited > self._n_finished
