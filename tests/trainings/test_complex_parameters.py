@@ -196,7 +196,8 @@ def test_per_sample_gradients_count_both_parts():
     per_sample = PerSample(model, Mixed.per_sample_loss)
     model.per_sample_loss(inputs, targets).backward()
     expected = [p.grad.abs().square().sum().item() for p in model.parameters()]
-    assert per_sample.squared_norms(inputs, targets)[0].tolist() == pytest.approx(expected)
+    (gradients,) = per_sample.chunks(inputs, targets)
+    assert gradients.squares()[0].tolist() == pytest.approx(expected)
     assert per_sample.sizes == [5, 50, 10]
 
 

@@ -153,15 +153,6 @@ class PerSample:
         for x, y in zip(inputs.split(size), targets.split(size), strict=True):
             yield self.gradients(x, y)
 
-    def squared_norms(
-        self, inputs: BatchData, targets: BatchData, chunk: int | None = None
-    ) -> Tensor:
-        """Return the (B, L) float64 squared gradient norms by sample and parameter tensor.
-
-        `.sum(1)` gives the squared norm of each sample's full gradient.
-        """
-        return torch.cat([part.squares() for part in self.chunks(inputs, targets, chunk)])
-
     def _trainable_parameters(self) -> dict[str, nn.Parameter]:
         named = dict(self._module_with_loss.module.named_parameters())
         return {name: named[name] for name in self._names}

@@ -113,7 +113,6 @@ class Watchdog:
         abort: Aborts all ranks with an exit code, as `AbortAllRanksGuard.abort_all_ranks` does.
         heartbeat_s: Interval between heartbeats.
         bucket: Returns the index of the bucket being waited for; called by the watchdog thread.
-        asynchronous: True if some ranks keep training while another one is stalled.
         startup_phase: Returns what this rank is doing before its first step, such as "reading the
             data". If given, reading and computing count as progress until then, and a single
             rank is monitored too.
@@ -133,7 +132,6 @@ class Watchdog:
         *,
         heartbeat_s: float = 5.0,
         bucket: Callable[[], int] = lambda: -1,
-        asynchronous: bool = False,
         startup_phase: Callable[[], str] | None = None,
     ) -> None:
         self.note: str | None = None
@@ -145,7 +143,7 @@ class Watchdog:
         self._heartbeat_s = heartbeat_s
         self._report = report
         self._abort = abort
-        self._asynchronous = asynchronous
+        self._asynchronous = False
         self._main_thread = threading.get_ident()
         self._progress_at_s = time.monotonic()
         self._compiled_at_s = last_compiled_at_s()

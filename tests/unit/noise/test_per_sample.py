@@ -31,6 +31,10 @@ CASES = {
 }
 
 
+def squared_norms(per_sample, inputs, targets, chunk=None):
+    return torch.cat([part.squares() for part in per_sample.chunks(inputs, targets, chunk)])
+
+
 def loss_for(spec: Spec):
     return lambda module, inputs, targets: per_sample_loss(module, spec, inputs, targets)[0]
 
@@ -69,7 +73,7 @@ def test_per_sample_gradients_match_one_backward_pass_per_sample(case):
         torch.testing.assert_close(g, torch.stack([row[position] for row in expected]))
     squares_BL = torch.tensor([[float(g.square().sum()) for g in row] for row in expected])
     for chunk in (1, 2, None):
-        norms_BL = per_sample.squared_norms(inputs, targets, chunk)
+        norms_BL = squared_norms(per_sample, inputs, targets, chunk)
         assert norms_BL.dtype == torch.float64
         torch.testing.assert_close(norms_BL, squares_BL.double(), rtol=1e-6, atol=1e-12)
     flat_NP = torch.stack([torch.cat([g.flatten() for g in row]) for row in expected])
@@ -114,11 +118,11 @@ def test_the_module_keeps_its_mode_and_dropout_differs_by_sample():
     model, spec = Mlp(widths=[32], dropout=0.5), VECTORS
     module = build_module(model, spec)
     inputs, targets = (t[:1].expand(6, *t.shape[1:]) for t in draw(spec, 1))
-    norms = PerSample(module, loss_for(spec)).squared_norms(inputs, targets).sum(1)
+    norms = squared_norms(PerSample(module, loss_for(spec)), inputs, targets).sum(1)
     assert module.training
     assert len(set(norms.tolist())) == 6
     module.eval()
-    norms = PerSample(module, loss_for(spec)).squared_norms(inputs, targets).sum(1)
+    norms = squared_norms(PerSample(module, loss_for(spec)), inputs, targets).sum(1)
     assert not module.training
     torch.testing.assert_close(norms, norms[:1].expand(6))
 
@@ -166,6 +170,6 @@ def test_nested_batches_give_correct_per_sample_norms():
     inputs, targets = NestedBatch(tree, 5), NestedBatch(None, 5)
     loss = loss_for(Spec("own", (), "float32", 0))
     expected = one_by_one(module, loss, inputs, targets)
-    result = PerSample(module, loss).squared_norms(inputs, targets, chunk=2)
+    result = squared_norms(PerSample(module, loss), inputs, targets, chunk=2)
     reference = [[float(g.square().sum()) for g in row] for row in expected]
     torch.testing.assert_close(result, torch.tensor(reference).double(), rtol=1e-6, atol=1e-12)
