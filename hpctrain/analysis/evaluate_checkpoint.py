@@ -13,7 +13,8 @@ from hpctrain.config.resume_check import with_saved_class_labels
 from hpctrain.errors import ConfigError
 from hpctrain.runs.best_model import find_best_model
 from hpctrain.runs.checkpoint import restore
-from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
+from hpctrain.runs.run_folder import find_enclosing_run_folder
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.changed_data import check_evaluated_data

@@ -23,7 +23,8 @@ from hpctrain.research.noise.full_dataset_diversity import measure_diversity, me
 from hpctrain.research.noise.gradient_diversity import GradientDiversity, PerSampleGradientStats
 from hpctrain.research.noise.per_sample_gradients import check_no_batch_norm
 from hpctrain.runs.checkpoint import manifest, restore
-from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint, find_enclosing_run_folder
+from hpctrain.runs.lock.open_run import find_and_broadcast_checkpoint
+from hpctrain.runs.run_folder import find_enclosing_run_folder
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, load_data_and_model
 
 

@@ -64,7 +64,7 @@ def calibrate(
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, EXIT_STOPPED, UsageError
     from hpctrain.host.launcher_env import detect_launcher_from_env
-    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
+    from hpctrain.runs.run_folder import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 

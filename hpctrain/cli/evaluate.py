@@ -35,8 +35,8 @@ def evaluate(
     with importing_without_gc():
         from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
     from hpctrain.errors import EXIT_COMPLETE, UsageError
-    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
     from hpctrain.runs.metrics.metrics_file import format_metric
+    from hpctrain.runs.run_folder import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
 
     folder = find_enclosing_run_folder(run)

@@ -63,7 +63,7 @@ def diversity(
     from hpctrain.config.loader import load_config
     from hpctrain.errors import EXIT_COMPLETE, UsageError, WriteError
     from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
-    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
+    from hpctrain.runs.run_folder import find_enclosing_run_folder
     from hpctrain.trainer.entrypoint import call_on_all_ranks
     from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 

@@ -76,7 +76,7 @@ def read_model_tensors(checkpoint: Path) -> SavedModel:
     from hpctrain.params.module_state import FSDP1_KEY, unpack_extra_state
     from hpctrain.runs.base_copy import read_base_tensors
     from hpctrain.runs.checkpoint import restore
-    from hpctrain.runs.lock.open_run import find_enclosing_run_folder
+    from hpctrain.runs.run_folder import find_enclosing_run_folder
     from hpctrain.runs.saved_model import SavedModel
 
     state = restore.load_model_from_checkpoint(checkpoint)

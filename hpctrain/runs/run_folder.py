@@ -257,3 +257,12 @@ def make_write_error(path: Path, error: OSError) -> WriteError:
     if kind is not WriteError:
         remedy = "The file system has failed; run the same command again"
     return kind(f"cannot write {where}: {format_os_error(error)}. {remedy}")
+
+
+def find_enclosing_run_folder(path: Path) -> Path | None:
+    """Return the folder with a run's config.toml that is or contains `path`, or None. Local."""
+    # A checkpoint lies two levels below its run: RUN/checkpoints/step-N. Either may be a link.
+    for folder in (path, *path.resolve().parents[:2], *Path(os.path.abspath(path)).parents[:2]):
+        if RunFolder(folder).config.is_file():
+            return folder
+    return None

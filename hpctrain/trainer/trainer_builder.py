@@ -57,8 +57,8 @@ from hpctrain.runs.checkpoint.restore import load_checkpoint_scalars
 from hpctrain.runs.data_description import DATA_FILE, read_data_description
 from hpctrain.runs.hf_model_files import PRETRAINED_DIR
 from hpctrain.runs.io_timeout import current_slow_operation, warn_if_slow
-from hpctrain.runs.lock.open_run import find_enclosing_run_folder, open_and_lock_run_folder
-from hpctrain.runs.run_folder import TOKENS_FILE
+from hpctrain.runs.lock.open_run import open_and_lock_run_folder
+from hpctrain.runs.run_folder import TOKENS_FILE, find_enclosing_run_folder
 from hpctrain.runs.stall_history import record_stall
 from hpctrain.state import State
 from hpctrain.trainer.changed_data import check_resumed_data
@@ -412,10 +412,8 @@ def build_model(
     if run.lora:
         run_folder = find_enclosing_run_folder(checkpoint) if checkpoint else None
         module, start_summary = build_lora_model(run, data.spec, run_folder)
-    elif checkpoint:
-        module = build_module(run.model, data.spec, is_new_run=False)
     else:
-        module = build_module(run.model, data.spec)
+        module = build_module(run.model, data.spec, is_new_run=not checkpoint)
     if not checkpoint:
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)

@@ -203,18 +203,6 @@ def _broadcast_checkpoint_info(
     return manifest.VerifiedCheckpoint(Path(path).absolute(), step, size, rejected)
 
 
-def find_enclosing_run_folder(path: Path) -> Path | None:
-    """Return the training output folder that is or contains `path`, or None. Local.
-
-    Such a folder is recognized by its config.toml.
-    """
-    # A checkpoint lies two levels below its run: RUN/checkpoints/step-N. Either may be a link.
-    for folder in (path, *path.resolve().parents[:2], *Path(os.path.abspath(path)).parents[:2]):
-        if RunFolder(folder).config.is_file():
-            return folder
-    return None
-
-
 @warn_if_slow("locking the run folder")
 def _select_and_lock_folder(
     name: str, out: Path | None, resume: str, base: Path, launch: Launch, requested: Path | None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import shutil
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -213,7 +212,8 @@ def begin_as_release_0_6(model, data):
     """Train a step without the modes, checks and files that later releases add."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(
-            "hpctrain.trainer.trainer_builder.build_module", partial(build_module, is_new_run=False)
+            "hpctrain.trainer.trainer_builder.build_module",
+            lambda config, spec, is_new_run: build_module(config, spec, is_new_run=False),
         )
         patch.setattr("hpctrain.trainer.trainer.modes_state_dict", lambda flat: {})
         patch.setattr("hpctrain.trainer.trainer_builder.check_tokenizer_is_named", lambda *_: None)
