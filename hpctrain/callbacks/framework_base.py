@@ -15,10 +15,7 @@ from torch.amp.grad_scaler import GradScaler
 
 from hpctrain.custom_loop.checks.script_checks import ScriptChecks
 from hpctrain.custom_loop.core.method_arguments import DdpMethods, separate_saved_objects
-from hpctrain.custom_loop.model.checkpointed_model import (
-    find_ddp_wrapper,
-    find_grad_scaler,
-)
+from hpctrain.custom_loop.model.checkpointed_model import find_ddp_wrapper, find_grad_scaler
 from hpctrain.custom_loop.resume import ddp_state
 from hpctrain.custom_loop.resume.run_lock import RunDirectoryLock
 from hpctrain.custom_loop.track import open_loop_handle

@@ -87,8 +87,8 @@ class FileLayer:
         self._folder = os.path.realpath(folder)
         self._unprotected = {os.path.realpath(path) for path in unprotected}
         self._protected_shared_memory = set(protected_shared_memory)
-        self._root = Entry("/", None, stat.S_IFDIR, f"{self._folder}/root", "/")
-        self._cover_folder("/", self._root.own)
+        self.root = Entry("/", None, stat.S_IFDIR, f"{self._folder}/root", "/")
+        self._cover_folder("/", self.root.own)
 
     def resolve(self, path: str, *, follow: bool) -> tuple[Entry, bool]:
         """Find the entry of an absolute path, whose last part need not exist.
@@ -100,7 +100,7 @@ class FileLayer:
         Returns:
             The entry, and whether the kernel would miss it if it were given `path`.
         """
-        entry = self._root
+        entry = self.root
         is_diverted = False
         n_links = 0
         names = _split_reversed(path)
@@ -116,8 +116,8 @@ class FileLayer:
                 path = os.path.join(child.path, *reversed(names))
                 return Entry(path, None, stat.S_IFCHR, own=path), is_diverted
             is_diverted |= child.real_path != child.path
-            if child.path == self._root.own:  # as in the result of getcwd() in a new folder
-                entry = self._root
+            if child.path == self.root.own:  # as in the kernel's name for a new folder
+                entry = self.root
                 is_diverted = True
             elif stat.S_ISLNK(child.mode) and (names or follow):
                 n_links += 1
@@ -125,7 +125,7 @@ class FileLayer:
                     raise make_os_error(errno.ELOOP)
                 target = os.readlink(child.real_path)
                 names += _split_reversed(target)
-                entry = self._root if target.startswith("/") else entry
+                entry = self.root if target.startswith("/") else entry
             else:
                 entry = child
         if entry.is_folder and entry.original != entry.path:

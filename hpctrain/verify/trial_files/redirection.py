@@ -7,15 +7,16 @@ import errno
 import mmap
 import os
 import socket
+import stat
 import struct
 from collections import deque
 from pathlib import Path
 
 from hpctrain.verify.trial_files.layer import Entry, FileLayer, is_large_original, make_os_error
+from hpctrain.verify.trial_files.system_calls import AT_REMOVEDIR, AT_SYMLINK_NOFOLLOW
 from hpctrain.verify.trial_files.tracer import StoppedCall
 
-_AT_FDCWD = -100
-_AT_SYMLINK_NOFOLLOW, _AT_REMOVEDIR, _AT_SYMLINK_FOLLOW = 0x100, 0x200, 0x400
+_AT_FDCWD, _AT_SYMLINK_FOLLOW = -100, 0x400
 _RENAME_NOREPLACE = 1
 _MAP_NORESERVE = 0x4000
 _UNIX_FAMILY = struct.pack("H", socket.AF_UNIX)
@@ -47,7 +48,7 @@ class CallRedirector:
         return self._resolve(call, path, _get_folder_descriptor(call, position), follow=follow)
 
     def _read(self, call: StoppedCall) -> None:
-        self._redirect_reading(call, follow=_follows_links(call))
+        self._redirect_reading(call, follow=not _get_flags(call) & AT_SYMLINK_NOFOLLOW)
 
     def _redirect_reading(self, call: StoppedCall, *, follow: bool) -> None:
         position = call.kind.paths[0]
@@ -95,22 +96,30 @@ class CallRedirector:
         if not int(_describe_descriptor(call, descriptor)["flags"], 8) & os.O_ACCMODE:
             call.arguments[3] = flags & ~mmap.MAP_SHARED | mmap.MAP_PRIVATE | _MAP_NORESERVE
 
-    def _creat(self, call: StoppedCall) -> None:
-        entry = self._resolve_argument(call, follow=True)
-        if entry.mode:
-            _replace_path(call, self._layer.prepare_write(entry, keep_content=False))
-        else:
-            _replace_path(call, self._layer.prepare_new(entry, is_file=True))
+    def _getcwd(self, call: StoppedCall) -> None:
+        """Name a new working folder as the script does, so that relative paths come out right."""
+        folder = _read_descriptor_path(call, _AT_FDCWD)
+        path = os.fsencode(folder.removeprefix(self._layer.root.own)) + b"\0"
+        if len(path) <= call.arguments[1] and os.path.isdir(folder):
+            call.output, call.result = (call.arguments[0], path), len(path)
 
     def _truncate(self, call: StoppedCall) -> None:
         entry = self._resolve_argument(call, follow=True)
         length = call.arguments[1]
         _replace_path(call, self._layer.prepare_write(entry, keep_content=length > 0))
 
+    def _chmod(self, call: StoppedCall) -> None:
+        """Copy an original that becomes executable, so that the script can run it."""
+        entry = self._resolve_argument(call, follow=True)
+        added = call.arguments[call.kind.paths[0] + 1] & ~entry.mode
+        if added & stat.S_IXUSR and not is_large_original(entry):
+            self._layer.prepare_write(entry, keep_content=True)
+        self._set_attribute(call)
+
     def _set_attribute(self, call: StoppedCall) -> None:
         """Change a mode, an owner or a time. For an original, only report success."""
         if call.kind.paths and call.read_path(call.kind.paths[0]):
-            entry = self._resolve_argument(call, follow=_follows_links(call))
+            entry = self._resolve_argument(call, follow=not _get_flags(call) & AT_SYMLINK_NOFOLLOW)
             if not entry.mode:
                 raise make_os_error(errno.ENOENT)
             _replace_path(call, entry.real_path)
@@ -142,12 +151,8 @@ class CallRedirector:
             call.skip(0)
 
     def _unlink(self, call: StoppedCall) -> None:
-        is_folder = bool(_get_flags(call) & _AT_REMOVEDIR)
+        is_folder = bool(_get_flags(call) & AT_REMOVEDIR)
         self._layer.remove(self._resolve_argument(call, follow=False), is_folder=is_folder)
-        call.skip(0)
-
-    def _rmdir(self, call: StoppedCall) -> None:
-        self._layer.remove(self._resolve_argument(call, follow=False), is_folder=True)
         call.skip(0)
 
     def _rename(self, call: StoppedCall) -> None:
@@ -211,11 +216,8 @@ class CallRedirector:
 
 
 def _get_flags(call: StoppedCall) -> int:
-    return 0 if call.kind.flags is None else ctypes.c_int(call.arguments[call.kind.flags]).value
-
-
-def _follows_links(call: StoppedCall) -> bool:
-    return call.kind.follow and not _get_flags(call) & _AT_SYMLINK_NOFOLLOW
+    kind = call.kind
+    return kind.implied if kind.flags is None else ctypes.c_int(call.arguments[kind.flags]).value
 
 
 def _get_folder_descriptor(call: StoppedCall, position: int) -> int:

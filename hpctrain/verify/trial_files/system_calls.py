@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import mmap
+import os
 import struct
 from dataclasses import dataclass
 from typing import Literal
@@ -11,19 +12,20 @@ from typing import Literal
 Action = Literal[
     "read",
     "open",
-    "creat",
     "truncate",
+    "chmod",
     "set_attribute",
     "create",
     "link",
     "unlink",
-    "rmdir",
     "rename",
     "list",
     "bind",
     "connect",
     "map",
+    "getcwd",
 ]
+AT_SYMLINK_NOFOLLOW, AT_REMOVEDIR = 0x100, 0x200
 
 
 @dataclass(frozen=True)
@@ -37,40 +39,41 @@ class SystemCall:
     """The positions of the paths among the arguments."""
     at: bool = False
     """True if each path follows the descriptor of the folder to which it is relative."""
-    follow: bool = True
-    """False if the call acts on a symbolic link itself."""
     flags: int | None = None
     """The position of the flags."""
+    implied: int = 0
+    """The flags of a call that has no argument for them."""
 
 
 SYSTEM_CALLS = {
     "stat": SystemCall(4, None, "read", (0,)),
-    "lstat": SystemCall(6, None, "read", (0,), follow=False),
+    "lstat": SystemCall(6, None, "read", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "newfstatat": SystemCall(262, 79, "read", (1,), at=True, flags=3),
     "statx": SystemCall(332, 291, "read", (1,), at=True, flags=2),
     "statfs": SystemCall(137, 43, "read", (0,)),
     "access": SystemCall(21, None, "read", (0,)),
     "faccessat": SystemCall(269, 48, "read", (1,), at=True),
     "faccessat2": SystemCall(439, 439, "read", (1,), at=True, flags=3),
-    "readlink": SystemCall(89, None, "read", (0,), follow=False),
-    "readlinkat": SystemCall(267, 78, "read", (1,), at=True, follow=False),
+    "readlink": SystemCall(89, None, "read", (0,), implied=AT_SYMLINK_NOFOLLOW),
+    "readlinkat": SystemCall(267, 78, "read", (1,), at=True, implied=AT_SYMLINK_NOFOLLOW),
     "getxattr": SystemCall(191, 8, "read", (0,)),
-    "lgetxattr": SystemCall(192, 9, "read", (0,), follow=False),
+    "lgetxattr": SystemCall(192, 9, "read", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "listxattr": SystemCall(194, 11, "read", (0,)),
-    "llistxattr": SystemCall(195, 12, "read", (0,), follow=False),
+    "llistxattr": SystemCall(195, 12, "read", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "inotify_add_watch": SystemCall(254, 27, "read", (1,)),
     "chdir": SystemCall(80, 49, "read", (0,)),
+    "getcwd": SystemCall(79, 17, "getcwd"),
     "execve": SystemCall(59, 221, "read", (0,)),
     "execveat": SystemCall(322, 281, "read", (1,), at=True, flags=4),
     "open": SystemCall(2, None, "open", (0,), flags=1),
     "openat": SystemCall(257, 56, "open", (1,), at=True, flags=2),
-    "creat": SystemCall(85, None, "creat", (0,)),
+    "creat": SystemCall(85, None, "open", (0,), implied=os.O_CREAT | os.O_WRONLY | os.O_TRUNC),
     "truncate": SystemCall(76, 45, "truncate", (0,)),
-    "chmod": SystemCall(90, None, "set_attribute", (0,)),
+    "chmod": SystemCall(90, None, "chmod", (0,)),
     "fchmod": SystemCall(91, 52, "set_attribute"),
-    "fchmodat": SystemCall(268, 53, "set_attribute", (1,), at=True),
+    "fchmodat": SystemCall(268, 53, "chmod", (1,), at=True),
     "chown": SystemCall(92, None, "set_attribute", (0,)),
-    "lchown": SystemCall(94, None, "set_attribute", (0,), follow=False),
+    "lchown": SystemCall(94, None, "set_attribute", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "fchown": SystemCall(93, 55, "set_attribute"),
     "fchownat": SystemCall(260, 54, "set_attribute", (1,), at=True, flags=4),
     "utime": SystemCall(132, None, "set_attribute", (0,)),
@@ -78,10 +81,10 @@ SYSTEM_CALLS = {
     "futimesat": SystemCall(261, None, "set_attribute", (1,), at=True),
     "utimensat": SystemCall(280, 88, "set_attribute", (1,), at=True, flags=3),
     "setxattr": SystemCall(188, 5, "set_attribute", (0,)),
-    "lsetxattr": SystemCall(189, 6, "set_attribute", (0,), follow=False),
+    "lsetxattr": SystemCall(189, 6, "set_attribute", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "fsetxattr": SystemCall(190, 7, "set_attribute"),
     "removexattr": SystemCall(197, 14, "set_attribute", (0,)),
-    "lremovexattr": SystemCall(198, 15, "set_attribute", (0,), follow=False),
+    "lremovexattr": SystemCall(198, 15, "set_attribute", (0,), implied=AT_SYMLINK_NOFOLLOW),
     "fremovexattr": SystemCall(199, 16, "set_attribute"),
     "mkdir": SystemCall(83, None, "create", (0,)),
     "mkdirat": SystemCall(258, 34, "create", (1,), at=True),
@@ -93,7 +96,7 @@ SYSTEM_CALLS = {
     "linkat": SystemCall(265, 37, "link", (1, 3), at=True, flags=4),
     "unlink": SystemCall(87, None, "unlink", (0,)),
     "unlinkat": SystemCall(263, 35, "unlink", (1,), at=True, flags=2),
-    "rmdir": SystemCall(84, None, "rmdir", (0,)),
+    "rmdir": SystemCall(84, None, "unlink", (0,), implied=AT_REMOVEDIR),
     "rename": SystemCall(82, None, "rename", (0, 1)),
     "renameat": SystemCall(264, 38, "rename", (1, 3), at=True),
     "renameat2": SystemCall(316, 276, "rename", (1, 3), at=True, flags=4),

@@ -86,6 +86,20 @@ mkdir -p new/a; cd new/a; mv ../../data.txt .; rm -r ../../out ../../../outside/
 echo 'echo ran > ran.txt' > run; chmod +x run; ./run; find . -type f | sort; echo c > /dev/null
 ''', shell=True, check=True)
 """,
+    "a new working folder": """
+project = Path.cwd(); os.makedirs("new/folder"); os.chdir("new/folder")
+print(Path.cwd().relative_to(project), open(os.path.relpath(project / "log.txt")).read())
+os.chdir(project)
+""",
+    "an original becomes executable": """
+os.chmod("model.txt", 0o755); print(os.access("model.txt", os.X_OK))
+subprocess.run("chmod +x log.txt && test -x log.txt", shell=True, check=True)
+""",
+    "calls without flags": """
+import ctypes
+for name in b"model.txt", b"new.txt": os.write(ctypes.CDLL(None).creat(name, 0o644), b"c")
+os.mkdir("empty"); os.rmdir("empty"); print(os.lstat("link.txt").st_mode)
+""",
     "native libraries": """
 import h5py, numpy as np, safetensors.numpy as st
 st.save_file({"w": np.ones(2)}, "model.bin"); print(st.load_file("model.bin"))
