@@ -24,7 +24,9 @@ _KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
 _ERROR_WORDS = frozenset(
     {"loss", "error", "mae", "mape", "mse", "rmse", "nll", "crps", "perplexity", "ppl", "wer"}
 )
-"""A metric whose name ends with one of these is better if lower. "fid" may be a fidelity."""
+"""A metric whose name ends with one of these is better if it is lower."""
+_FRECHET_DISTANCE = re.compile("((val|valid|validation|eval|test) )?fid")
+"""After another word, as in "state_fid", the name may stand for a fidelity."""
 _REVERSING_WORD = re.compile("neg|minus|inv|skill|gain|improv|reduc|delta|^1$")
 """Such a word may turn an error into a score, as in "neg_mae"."""
 
@@ -90,6 +92,7 @@ class EarlyStopping:
         is_kept = not is_new_run and self.metric == self._configured_metric
         words = re.findall("[a-z0-9]+", self._name.lower())
         is_error = bool(words) and words[-1] in _ERROR_WORDS
+        is_error |= bool(_FRECHET_DISTANCE.fullmatch(" ".join(words)))
         if is_kept or self._sign < 0 or not is_error or any(map(_REVERSING_WORD.match, words)):
             return
         raise ConfigError(

@@ -270,6 +270,12 @@ def test_a_score_may_resemble_an_error(name):
     EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
 
 
+@pytest.mark.parametrize("name", ["FID", "val_fid"])
+def test_keeping_the_highest_frechet_distance_is_refused(name):
+    with pytest.raises(ConfigError, match=f'keep_best = "-{name}"'):
+        EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
+
+
 def test_a_begun_run_keeps_its_metric_but_cannot_change_to_the_highest_error(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(EarlyStopping, "check_direction", lambda *_, **__: None)
