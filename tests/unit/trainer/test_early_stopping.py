@@ -244,7 +244,7 @@ def test_a_keep_best_metric_with_the_wrong_sign_is_reported_across_a_resume(tmp_
     assert warnings[-1]["step"] == 9
 
 
-@pytest.mark.parametrize("name", ["mae", "MSE", "val_loss", "force/rmse", "word error"])
+@pytest.mark.parametrize("name", ["mae", "MSE", "val_loss", "force/rmse", "word error", "val_FID"])
 def test_keeping_the_highest_error_is_refused(name):
     with pytest.raises(ConfigError, match=f'Write keep_best = "-{name}"'):
         EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
@@ -268,12 +268,6 @@ def test_keeping_the_highest_error_is_refused(name):
 )
 def test_a_score_may_resemble_an_error(name):
     EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
-
-
-@pytest.mark.parametrize("name", ["FID", "val_fid"])
-def test_keeping_the_highest_frechet_distance_is_refused(name):
-    with pytest.raises(ConfigError, match=f'keep_best = "-{name}"'):
-        EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
 
 
 def test_a_begun_run_keeps_its_metric_but_cannot_change_to_the_highest_error(tmp_path, monkeypatch):
