@@ -6,6 +6,8 @@ import re
 import subprocess
 import sys
 import time
+from functools import partial
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,7 @@ from tests.cluster.cluster import Cluster
 from tests.cluster.minimal_scripts import PBS_SCRIPT, copy_template, prepare
 from tests.cluster.pbs_drain import DRAIN
 from tests.cluster.site import ROOT, Site, last_step, reach, status
-from tests.cluster.slurm import Slurm
+from tests.cluster.slurm import ENDED, Slurm
 from tests.cluster.slurm_requeue import at_once
 from tests.support.recorded import losses
 
@@ -51,13 +53,22 @@ def test_slurm_continues_after_the_warning_signal_and_a_preemption(
 
 
 @pytest.mark.timeout(400)
+def is_over_or_requeued(restarts, table):
+    return table["JobState"] in ENDED or int(table["Restarts"]) >= restarts
+
+
 def test_an_edited_slurm_template_continues_across_its_time_limit(site: Site, slurm: Slurm) -> None:
     run = prepare(site, STEPS, 1.0)
     edits = {"--nodes=4": "--nodes=2", "task=8": "task=1", "04:00:00": "1:00", "USR1@300": "USR1@5"}
     edits |= {"ntasks-per-node=2": "ntasks-per-node=1"}
     job = slurm.sbatch(copy_template(site, "slurm", edits), cwd=site.folder)
     at_once(slurm, job)
-    table = slurm.wait(job)
+    # A slow machine needs further attempts, and SLURM would hold each back for two minutes.
+    for restarts in count(2):
+        table = slurm.until(job, partial(is_over_or_requeued, restarts), "its end or a requeue")
+        if table["JobState"] in ENDED:
+            break
+        at_once(slurm, job)
     log = (site.folder / f"slurm-{job}.log").read_text()
     assert table["JobState"] == "COMPLETED", log
     assert "continues after step" in log
