@@ -1,0 +1,85 @@
+"""The one loop of every compressed all-reduce: encode, send, add and encode again, hop by hop.
+
+A vector is cut into parts. An algorithm is a list of hops, and a format is an `encode` function.
+
+    algorithm                 parts   summing hops                              forwarding hop
+    gather                    1       all-gather
+    owner                     M       all-to-all, all-gather
+    gather, with leaders      M       to the leaders, between the leaders       to the members
+    owner, with leaders       M       to the leaders, to the owners, and back   to the members
+
+Sender s owns part s. `multi_leader/slice_routes.py` says who leads it in each group. The last
+messages are passed on unchanged, so all senders decode identical bytes.
+
+Shapes: M senders, G groups, R messages of B bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from hpctrain.transport.bundled_transfers import BundlingCommunicator, RowHop, send_rows
+from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
+
+Messages = Generator[AsyncOpHandle, None, np.ndarray]
+"""A task that yields the handles to wait on, and returns (R, B) messages on the host."""
+Encoder = Callable[[Sequence[int], np.ndarray | None], Messages]
+"""Adds the received messages to some parts, equally many to each and in their order, and encodes
+one message for each of these parts. What the messages do not hold stays in the parts.
+"""
+
+
+@dataclass(frozen=True)
+class Route:
+    """One sender's hops."""
+
+    summing: Sequence[tuple[Sequence[int], RowHop]]
+    """The parts that the sender encodes, each time with the hop that takes their messages."""
+    forwarding: Sequence[RowHop] = ()
+
+    @property
+    def summed_parts(self) -> Sequence[int]:
+        """The ascending parts for which this sender adds up the messages of others."""
+        return self.summing[1][0] if len(self.summing) > 1 else ()
+
+
+def plan_flat_route(phases: Sequence[Communicator], *, gathers: bool) -> Route:
+    """Return the hops of "gather" or "owner", given a communicator for each of them. Local."""
+    first, second = map(BundlingCommunicator, phases[:2])
+    if gathers:
+        return Route([([0], first.allgather_hop)])
+    everyone = range(phases[0].size)
+    return Route([(everyone, first.alltoall_hop), ([phases[0].rank], second.allgather_hop)])
+
+
+def plan_leader_route(hops: HostRoutes, *, gathers: bool) -> Route:
+    """Return the hops through slice leaders, with "gather" or "owner" between the groups. Local."""
+    summing: list[tuple[Sequence[int], RowHop]] = [(range(len(hops.group_of)), hops.to_leaders)]
+    if gathers:
+        summing.append((hops.led, hops.between_leaders))
+    else:
+        summing.append((hops.led, hops.to_owners))
+        summing.append((hops.led[hops.owned_row], hops.from_owners))
+    return Route(summing, [hops.to_members])
+
+
+def reduce_along(route: Route, encode: Encoder) -> Messages:
+    """Sum a vector over the senders, as a task of `run_together`. Collective.
+
+    Returns:
+        The messages whose sum is the result: equally many for each part, in the parts' order.
+    """
+    received_RB = None
+    for parts, hop in route.summing:
+        messages_RB = yield from encode(parts, received_RB)
+        received_RB = yield from send_rows(hop, messages_RB)
+    assert received_RB is not None
+    n_bytes = received_RB.shape[1]
+    for hop in route.forwarding:
+        # All messages of a part travel as one row.
+        received_RB = yield from send_rows(hop, received_RB.reshape(len(route.summed_parts), -1))
+    return received_RB.reshape(-1, n_bytes)
