@@ -220,11 +220,6 @@ def _simulate_nodes(run: Run, comm: Communicator, options: TrainCommandOptions) 
     only_needs_model = options.dry_run and (comm.size == 1 or options.checkpoint is not None)
     if run.topology.simulated_nodes is None or only_needs_model:
         return comm
-    if run.train.share_gpus and run.train.device != "cpu":
-        raise ConfigError(
-            "topology.simulated_nodes does not work with train.share_gpus = true, because nodes "
-            'cannot share a GPU; set train.device = "cpu", or give each rank its own GPU'
-        )
     simulated = comm.duplicate()
     simulated.topology = comm.topology.with_simulated_nodes(run.topology.simulated_nodes)
     return simulated

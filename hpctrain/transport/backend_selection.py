@@ -58,9 +58,9 @@ def choose_allreduce_backend(
     gathered = comm.allgather_json((gpu, _has_nccl(), creator, horovod_fits, horovod_error))
     gpus, has_nccl, creators, has_horovod, horovod_errors = zip(*gathered, strict=True)
 
-    # NCCL supports neither shared GPUs nor MIG instances.
-    placements = zip(comm.topology.node_of, gpus, strict=True)
-    n_gpus = len({(node, uuid) for node, uuid in placements if uuid})
+    # NCCL supports neither shared GPUs nor MIG instances. Simulated nodes share their host's GPUs.
+    placements = zip(comm.topology.hosts, gpus, strict=True)
+    n_gpus = len({(host, uuid) for host, uuid in placements if uuid})
     has_whole_gpus = n_gpus == comm.size and all(map(gpu_assignment.is_non_mig_gpu, gpus))
     if choice == "nccl" and not has_whole_gpus:
         raise BackendError(

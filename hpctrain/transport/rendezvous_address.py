@@ -32,7 +32,8 @@ def find_rank0_address(comm: Communicator) -> tuple[str, str]:
         without an address, or is ""; it is identical on all ranks.
     """
     topology = comm.topology
-    if topology.n_nodes == 1:
+    are_nodes_simulated = len(set(topology.hosts)) == 1 and is_single_node()
+    if topology.n_nodes == 1 or are_nodes_simulated:
         return LOCALHOST, ""
     server = listen(backlog=topology.n_nodes) if comm.rank == 0 else None
     with closing(server) if server else nullcontext():

@@ -322,7 +322,7 @@ def _find_nccl_obstacle(comm: Communicator, device: torch.device) -> str:
     if not all(comm.allgather_json(has_nccl)):
         return "this torch has no NCCL"
     gpus = comm.allgather_json(gpu_assignment.unique_gpu_id(device.index or 0))
-    distinct = set(zip(comm.topology.node_of, gpus, strict=True))
+    distinct = set(zip(comm.topology.hosts, gpus, strict=True))
     if len(distinct) < comm.size or not all(map(gpu_assignment.is_non_mig_gpu, gpus)):
         return "NCCL needs a whole GPU for each rank"
     return ""

@@ -12,7 +12,10 @@ from hpctrain.config.loader import load_config
 from hpctrain.config.topology_warnings import job_layout_warnings
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from hpctrain.transport.threads import RankError, run_threads
+from hpctrain.transport import threads
+from hpctrain.transport.mpi_reducer import MpiReducer
+from hpctrain.transport.threads import run_threads
+from tests.support.fake_gpu import one_gpu
 from tests.support.full_run import few_steps
 
 FULL = Path(__file__).resolve().parents[3] / "configs" / "full.toml"
@@ -41,11 +44,19 @@ def test_a_job_that_does_not_suit_the_simulated_nodes_is_told_why(nodes, ranks_p
     assert expected in warning
 
 
-def test_simulated_nodes_cannot_share_a_gpu():
-    loaded = load_config(FULL, ["topology.simulated_nodes=2", "train.share_gpus=true"])
-    options = TrainCommandOptions(dry_run=True)
-    with pytest.raises(RankError, match="nodes cannot share a GPU"):
-        run_threads(2, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+@pytest.mark.slow
+def test_simulated_nodes_share_a_gpu_without_nccl(tmp_path, monkeypatch, capfd):
+    """This is the README's command on a workstation with one GPU."""
+    monkeypatch.setattr(threads, "ThreadReducer", MpiReducer)
+    overrides = [*few_steps(tmp_path), "topology.simulated_nodes=3", "train.share_gpus=true"]
+    loaded = load_config(FULL, overrides)
+    options = TrainCommandOptions(out=tmp_path / "run")
+    with one_gpu(monkeypatch):
+        results = run_threads(4, lambda comm: run_training(ProcessGroupInfo(comm), loaded, options))
+    assert results[0].complete
+    log = " ".join("".join(capfd.readouterr()).split())
+    assert "dense sums on the host" in log
+    assert "slice leaders" in log
 
 
 @pytest.mark.slow

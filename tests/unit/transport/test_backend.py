@@ -69,6 +69,18 @@ def test_nccl_requires_a_full_gpu_per_rank(pretend):
     assert chosen(0, CPU) == "mpi"
 
 
+@pytest.mark.parametrize(("gpus", "expected"), [((0, 1), "nccl"), ((0, 0), "mpi")])
+def test_simulated_nodes_use_nccl_unless_they_share_a_gpu(pretend, gpus, expected):
+    pretend(with_nccl=True)
+
+    def rank_program(comm):
+        comm.topology = comm.topology.with_simulated_nodes(2)
+        device = torch.device("cuda", gpus[comm.rank])
+        return choose_allreduce_backend("auto", comm, device, "native")
+
+    assert run_threads(2, rank_program) == [(expected, "")] * 2
+
+
 def test_nccl_is_chosen_unless_the_script_has_its_own_process_group(pretend):
     pretend(with_nccl=True, groups=("ours", "ours"))
     assert chosen(0, 1) == "nccl"

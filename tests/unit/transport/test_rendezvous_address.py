@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from dataclasses import replace
 
 import pytest
 
@@ -31,6 +32,30 @@ def test_each_node_takes_the_first_address_that_answers(network):
     expected = [("127.0.0.1", ""), ("10.0.0.1", ""), ("10.0.0.1", "")]
     assert run_threads(3, find_rank0_address, node_of=NODES) == expected
     assert run_threads(2, find_rank0_address) == [("127.0.0.1", "")] * 2
+
+
+def test_simulated_nodes_reach_the_store_of_nccl_on_their_own_machine():
+    def rank_program(comm):
+        simulated = comm.duplicate()
+        simulated.topology = comm.topology.with_simulated_nodes(3)
+        store = nccl_reducer.create_tcp_store(simulated, 60.0)
+        store.set(f"rank {comm.rank}", "here")
+        comm.barrier()
+        answer = store.get("rank 3")
+        comm.barrier()  # rank 0 serves the store until all have read
+        return answer
+
+    assert run_threads(4, rank_program) == [b"here"] * 4
+
+
+def test_real_nodes_with_one_host_name_still_test_the_addresses(network, monkeypatch):
+    monkeypatch.setattr(rendezvous_address, "is_single_node", lambda: False)
+
+    def rank_program(comm):
+        comm.topology = replace(comm.topology, hosts=("container",) * 3)
+        return find_rank0_address(comm)
+
+    assert run_threads(3, rank_program, node_of=NODES)[1] == ("10.0.0.1", "")
 
 
 def test_all_ranks_fail_immediately_if_no_address_works(network):
