@@ -66,3 +66,36 @@ def test_a_custom_training_loop_resumes_inside_an_epoch(jobs: Jobs, name):
 )
 def test_a_callback_resumes_inside_an_epoch(jobs: Jobs, name):
     resume_and_compare(jobs, name)
+
+
+ON_SIMULATED_GPU = """import runpy
+import torch
+from tests.released.restored import record_restored
+from tests.support.fake_gpu_ddp import one_gpu_with_ddp
+
+with one_gpu_with_ddp(), record_restored() as recording:
+    runpy.run_path("loops.py")["train_with_ddp"]("cuda")
+for rank, state in recording.items():
+    torch.save(state, f"restored.{rank}.pt")
+"""
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_a_script_with_slice_leaders_keeps_its_residuals_and_bases(jobs: Jobs, device):
+    name = "ddp-low-rank-leaders"
+    release = json.loads((RELEASED / "0.12.0/expected.json").read_text())
+    run = shutil.copytree(stored_path("0.12.0") / name, jobs.folder / "run")
+    shutil.copy(stored_path("0.12.0/inputs/loops.py"), jobs.folder)
+    (jobs.folder / "on_gpu.py").write_text(ON_SIMULATED_GPU)
+    script = [restored.__file__, "loops.py"] if device == "cpu" else ["on_gpu.py"]
+    job = jobs.command(4, "run", "--ddp", "--out", str(run), *script)
+    assert job.wait() == 0, job.text()
+    restored.assert_topk_restored(restored.read_script_recording(jobs.folder), f"0.12.0/{name}")
+    assert restored.NOTICE not in job.text()
+    assert "other groups" not in job.text()
+    for rank, expected in enumerate(release["scripts"][name]["losses"]):
+        found = json.loads((jobs.folder / f"losses.{rank}.json").read_text())
+        assert len(found) == len(expected)
+        assert found[:2] == pytest.approx(expected[:2], rel=1e-3)
+        if device == "cpu" and rounds_alike(release):
+            assert found == expected

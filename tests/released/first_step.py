@@ -73,7 +73,7 @@ class _Recorder:
             if not component.startswith(COMPONENTS):
                 continue
             for name, placed in state.tensors.items():
-                values[f"rank {rank}: {component}.{name}"] = placed.tensor.detach().clone()
+                values[f"rank {rank}: {component}.{name}"] = placed.tensor.detach().cpu().clone()
             for name, counter in state.counters.items():
                 if type(counter) in (int, float):
                     values[f"rank {rank}: {component}.{name}"] = counter
@@ -158,6 +158,19 @@ def assert_same_first_step(actual: Recording, name: str) -> None:
             torch.testing.assert_close(
                 {label: found}, {label: wanted}, rtol=0, atol=tolerance * largest, equal_nan=True
             )
+
+
+def assert_bases_move_alike(actual: Recording, name: str) -> None:
+    """Compare the low-rank part's running means after one step with those of the release.
+
+    They depend on no selection, so any device agrees up to the rounding of the factors to bfloat16.
+    They differ if the stored values have reached other matrices than their own.
+    """
+    path = stored_path(f"{recording_release(name)}/first-steps/{name}.pt")
+    expected = torch.load(path, weights_only=True)
+    ((key, wanted),) = expected["stepped"].items()
+    movement = (wanted - expected["restored"][key]).norm()
+    assert (actual["stepped"][key] - wanted).norm() < 0.02 * movement
 
 
 def _without_one_float16_step(

@@ -42,7 +42,7 @@ def _copy_state(parts: dict[str, State]) -> RankState:
     for part, state in parts.items():
         copied["counters"] |= {f"{part}/{name}": value for name, value in state.counters.items()}
         for name, placed in state.tensors.items():
-            copied["tensors"][f"{part}/{name}"] = placed.tensor.detach().clone()
+            copied["tensors"][f"{part}/{name}"] = placed.tensor.detach().cpu().clone()
             if placed.pieces:
                 copied["pieces"][f"{part}/{name}"] = asdict(placed.pieces)
     return copied
@@ -127,6 +127,29 @@ def assert_restored(actual: dict[int, RankState], name: str) -> None:
         for key in state["counters"].keys() & POSITION:
             assert actual[rank]["counters"][key] == state["counters"][key], key
     assert any(key.startswith("model") for key in compared)
+
+
+def assert_topk_restored(actual: dict[int, RankState], name: str) -> None:
+    """Like `assert_restored`, and each rank must hold its own residuals and the bases bit for bit.
+
+    The run must have top-k with owners and a low-rank part, and resume on its own nodes and groups.
+    """
+    assert_restored(actual, name)
+    stored = _read_checkpoint(max(stored_path(name).glob("checkpoints/step-*")))
+    has_values = set()
+    for rank, state in stored.items():
+        for key, tensor in state["tensors"].items():
+            kind = key.rpartition("/")[2]
+            if kind not in ("residual", "low_rank_powers", "mean_squares"):
+                continue
+            assert torch.equal(actual[rank]["tensors"][key], tensor), f"rank {rank}: {key}"
+            parts = {kind: tensor}
+            if pieces := state["pieces"].get(key):
+                own_spans = pieces["spans"][: len(pieces["spans"]) - pieces.get("spare", 0)]
+                n_own = sum(len(StridedRange(**span).indices()) for span in own_spans)
+                parts = {kind: tensor[:n_own], "owner's residual": tensor[n_own:]}
+            has_values |= {label for label, part in parts.items() if part.any()}
+    assert has_values == {"residual", "owner's residual", "low_rank_powers", "mean_squares"}
 
 
 if __name__ == "__main__":
