@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.faults.harness.runner import describe_checkout
-from hpctrain.compress.int4.codec import NumbaInt4Codec
+from hpctrain.compress.int4.fused import NumbaInt4Codec
 from hpctrain.config.loader import load_config
 from hpctrain.data.sources import text
 from hpctrain.data.spec import DataSets
@@ -139,7 +139,7 @@ def train(task: str, method: str, replicas: int, settings: list[str]) -> dict[st
         ),
         patch.object(text, "load_text_dataset", load_once),
         # The same bits as the default for small models, and faster for many small slices.
-        patch("hpctrain.sync.average.make_int4_codec", lambda n: NumbaInt4Codec()),
+        patch("hpctrain.sync.average.choose_int4_codec", lambda *_, **__: NumbaInt4Codec()),
     ):
         write_poisson_fields(Path(folder))
         keys = [key.replace("FOLDER", folder) for key in keys]

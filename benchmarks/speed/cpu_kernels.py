@@ -26,7 +26,9 @@ from torch import Tensor
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, ratio_interval, write_results
 from hpctrain.compress import numba_fallback
-from hpctrain.compress.int4.codec import NumbaInt4Codec
+from hpctrain.compress.int4.codec import Feedback
+from hpctrain.compress.int4.fused import NumbaInt4Codec
+from hpctrain.compress.int4.slices import Slices
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
 from hpctrain.compress.topk.select import TopkSelector
 from hpctrain.host.compile_caches import CACHE_DIR_ENV
@@ -46,13 +48,15 @@ print(time.perf_counter() - began)
 def make_operations(gradient_N: Tensor, residual_N: Tensor) -> dict[str, Callable[[], object]]:
     """Return the timed operations by name."""
     codec, out_N = NumbaInt4Codec(), torch.zeros(N)
-    message = np.empty(codec.message_bytes(N), np.uint8)
+    message = torch.empty(1, codec.message_bytes(N), dtype=torch.uint8)
+    whole = Slices.of_equal_length(N, 1)
     feedback = ErrorFeedback(PreTopkUpdateRule(), gradient_N.numpy(), [], out_N.numpy())
     selector = TopkSelector(N, kernel="numba")
 
     def write_and_read_int4() -> None:
-        codec.encode_sum(residual_N, gradient_N, 1.0, message[None][:0], residual_N, message)
-        codec.decode_and_add(message, out_N)
+        summands = Feedback(residual_N, gradient_N, 1.0)
+        codec.encode(residual_N, whole, [0], message[:0], message, summands)
+        codec.decode(message, whole, out_N, adds=True)
 
     def select_topk() -> None:
         feedback.begin_step(1.0, track_norm=False)

@@ -80,11 +80,7 @@ def build_builtin_exchange(config: ExchangeSettings, context: ExchangeContext) -
 def _build_dense(config: Dense, context: ExchangeContext) -> Exchange:
     from hpctrain.exchange.dense_allreduce import build_dense_exchange
 
-    if config.gpu_kernel == "torch":
-        return build_dense_exchange(config, context)
-    from hpctrain.research.exchange.fused_codec import choose_fused_or_torch
-
-    return build_dense_exchange(config, context, choose_fused_or_torch)
+    return build_dense_exchange(config, context)
 
 
 def _build_topk(config: Topk | Auto, context: ExchangeContext) -> Exchange:

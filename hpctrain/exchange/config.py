@@ -203,11 +203,10 @@ class Dense(ExchangeTable):
     use the network better, up to the amount of data that a link can buffer (over TCP, 2 MiB times
     the number of ranks). The default follows the model's size and the number of ranks.
     """
-    gpu_kernel: Literal["torch", "triton"] = "torch"
-    """The implementation of 4-bit quantization over NCCL. "triton" uses three fused kernels, which
-    have not run on a real GPU yet. They are compared with the torch code at startup. If they fail
-    on any rank, all ranks use the torch code, and hpctrain prints a warning. This is a research
-    feature.
+    gpu_kernel: Literal["auto", "torch", "triton"] = "auto"
+    """The implementation of 4-bit quantization over NCCL. "auto" uses fused Triton kernels, which
+    are compared with the slower code of "torch" at startup. If they fail on any rank, all ranks use
+    that code, and hpctrain prints a warning. "triton" also warns if the gradients do not take NCCL.
     """
 
     @property

@@ -23,6 +23,7 @@ difference: buckets are never rebuilt. In a script, only their order follows the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, TypeGuard, cast
@@ -30,6 +31,7 @@ from typing import TYPE_CHECKING, TypeGuard, cast
 import numpy as np
 import torch
 
+from hpctrain.errors import warn_user
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
 from hpctrain.exchange.bucket_sizing import BucketSizing, Method
@@ -45,17 +47,12 @@ from hpctrain.transport.dense_reducer import horovod_step_metrics
 if TYPE_CHECKING:
     from hpctrain.exchange.config import Dense
     from hpctrain.exchange.int4_allreduce import QuantizationResidual, QuantizedReducer
-    from hpctrain.exchange.int4_allreduce_gpu import CodecChooser, GpuQuantizedReducer
+    from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
     from hpctrain.transport.communicator import GpuReducer, ReduceScatterReducer
 
 
-def build_dense_exchange(
-    config: Dense, context: ExchangeContext, choose_fused_codec: CodecChooser | None = None
-) -> DenseExchange:
-    """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective.
-
-    `choose_fused_codec` provides the 4-bit codec of `gpu_kernel = "triton"`.
-    """
+def build_dense_exchange(config: Dense, context: ExchangeContext) -> DenseExchange:
+    """Set up the DDP-style gradient all-reduce, with its buckets and its backend. Collective."""
     flat = context.flat
     buckets = make_dense_buckets(config, flat, context.bucket_sizing)
     names = [bucket.name for bucket in buckets]
@@ -70,9 +67,7 @@ def build_dense_exchange(
     residual = None
     if config.wire_bits:
         # One object both sums the buckets and keeps their rounding errors.
-        residual = _build_quantized_reducer(
-            config, buckets, context, choose_fused_codec, scatter=scatter
-        )
+        residual = _build_quantized_reducer(config, buckets, context, scatter=scatter)
         reducer = residual
     else:
         reducer = context.make_reducer(
@@ -98,19 +93,14 @@ def build_dense_exchange(
 
 
 def _build_quantized_reducer(
-    config: Dense,
-    buckets: Sequence[GradientBucket],
-    context: ExchangeContext,
-    choose_fused_codec: CodecChooser | None,
-    *,
-    scatter: bool,
+    config: Dense, buckets: Sequence[GradientBucket], context: ExchangeContext, *, scatter: bool
 ) -> QuantizedReducer | GpuQuantizedReducer:
     """Create the gradient all-reduce in 4 or 16 bits with error feedback. Collective.
 
     NCCL is used if it would carry an unquantized all-reduce and all nodes have equally many ranks.
     Otherwise MPI is used, which also supports the reduce-scatter of a sharded optimizer.
     """
-    from hpctrain.exchange.int4_allreduce import QuantizedReducer, warn_of_unused_kernels
+    from hpctrain.exchange.int4_allreduce import QuantizedReducer
 
     formats = config.wire_bits
     names = [bucket.name for bucket in buckets]
@@ -123,16 +113,17 @@ def _build_quantized_reducer(
             from hpctrain.exchange.int4_allreduce_gpu import GpuQuantizedReducer
 
             nccl = cast("GpuReducer", reducer)
-            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes, choose_fused_codec)
+            return GpuQuantizedReducer(formats, buckets, context, nccl, nodes, config.gpu_kernel)
         if reducer:
             reducer.close()
 
-    if choose_fused_codec:
-        warn_of_unused_kernels(
-            context.comm,
-            "it needs NCCL between several GPUs, equally many ranks on all nodes, and an optimizer "
-            "that is not sharded",
+    if config.gpu_kernel == "triton" and context.comm.rank == 0:
+        text = (
+            'warning: exchange.gpu_kernel = "triton" is not used, because it needs NCCL between '
+            "several GPUs, equally many ranks on all nodes, and an optimizer that is not sharded"
         )
+        warn_user(text)
+        logging.getLogger(__name__).info("%s", text)
     return QuantizedReducer(formats, buckets, context, scatter=scatter)
 
 

@@ -25,7 +25,7 @@ into the same residual as its own gradient.
 
 from __future__ import annotations
 
-import logging
+import math
 import time
 from collections.abc import Iterator, Sequence
 
@@ -33,15 +33,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4 import allreduce as quantized
-from hpctrain.compress.int4.allreduce import (
-    BucketMessages,
-    split_into_rank_slices,
-)
-from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, make_int4_codec
+from hpctrain.compress.int4.allreduce import QuantizedAllreduce
+from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, Feedback
+from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.compress.int4.levels import CHUNK
+from hpctrain.compress.int4.slices import Slices
 from hpctrain.compress.residual_buffers import ResidualBuffers
-from hpctrain.errors import warn_user
 from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
@@ -52,6 +49,7 @@ from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange, shard_
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.communicator_base import join_handles
 from hpctrain.transport.half_allreduce import CpuBucketAllreduce
+from hpctrain.transport.multi_leader.slice_routers import HostRouter
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.pinned_memory import AsyncHostCopy
 
@@ -221,7 +219,8 @@ class QuantizedReducer(QuantizationResidual):
         across = self._senders.inter_comm
         shard = self._senders.shard_id
         levels = context.gather_group_levels(shard, across.rank)
-        self._hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
+        hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
+        self._router = HostRouter(across, hops) if hops else None
         self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
         """The view of the flat gradient that receives each bucket's sum."""
         regions = []
@@ -234,9 +233,10 @@ class QuantizedReducer(QuantizationResidual):
         sender = self._senders.index, self._senders.count
         super().__init__(formats, self._comm, regions, size, sender)
         n = flat.n_params if self._senders.count > 1 else 0  # a single sender quantizes nothing
-        self._codecs = {b: Bfloat16Codec() if b == 16 else make_int4_codec(n) for b in formats}
-        self._messages: dict[tuple[int, int], list[BucketMessages]] = {}
-        """The message buffers by bucket and bits per element, one for each part of the bucket."""
+        int4 = choose_int4_codec(self._comm, self.residual_N.device, n)
+        self._codecs = {bits: Bfloat16Codec() if bits == 16 else int4 for bits in formats}
+        self._mailboxes: dict[tuple[int, int, int], Tensor] = {}
+        """The memory for the messages, by bucket, part of the bucket, and bits per element."""
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
         self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         self._in_flight = False
@@ -244,7 +244,7 @@ class QuantizedReducer(QuantizationResidual):
         """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} bits per element, all-to-all and all-gather"
-        if len(self._hops) > 1:
+        if len(hops) > 1:
             self.algorithm += ", with leaders in groups"
 
     @property
@@ -311,49 +311,44 @@ class QuantizedReducer(QuantizationResidual):
             yield from self._reduce_scatter_in_node(parts)
         # A sum is quantized only if it has to travel on to other senders.
         quantizes_sums = senders.count > 1 and not self._scatter
-        messages = self._message_buffers(index, parts) if quantizes_sums else []
         if shard is not None:
             _, packed = self._regions[index]
-            summands = self.residual_N[packed], parts[shard], 1 / divisor
+            feedback = Feedback(self.residual_N[packed], parts[shard], 1 / divisor)
             if not quantizes_sums:
-                yield from self._reduce_to_owners(*summands, self._next_N[packed])
+                yield from self._reduce_to_owners(feedback, self._next_N[packed])
                 return
-            yield from messages[shard].allreduce_with_feedback(
-                senders.inter_comm, *summands, self._next_N[packed]
-            )
+            assert self._router is not None
+            allreduce = QuantizedAllreduce(self._router, self._codec)
+            mailbox_RB = self._find_mailbox(index, shard, len(parts[shard]))
+            yield from allreduce.sum_into_messages(self._next_N[packed], feedback, mailbox_RB)
+        sums = [
+            self._find_mailbox(index, owner, len(part))[: senders.count]
+            for owner, part in enumerate(parts)
+        ]
         if senders.intra_comm.size > 1:
-            yield self._allgather_in_node([buffers.sums for buffers in messages])
-        for part, buffers in zip(parts, messages, strict=True):
-            buffers.decode_sums(part)
+            yield self._allgather_in_node([sums_MB.numpy().ravel() for sums_MB in sums])
+        for part, sums_MB in zip(parts, sums, strict=True):
+            self._codec.decode(sums_MB, Slices.of_equal_length(len(part), senders.count), part)
 
-    def _reduce_to_owners(
-        self, residual_N: Tensor, gradient_N: Tensor, factor: float, error_N: Tensor
-    ) -> Iterator[AsyncOpHandle]:
+    def _reduce_to_owners(self, feedback: Feedback, error_N: Tensor) -> Iterator[AsyncOpHandle]:
         """Leave the unrounded sum of this rank's slice in the gradient. Collective."""
-        comm = self._senders.inter_comm
-        count = self._senders.count
+        assert self._router is not None
+        residual_N, gradient_N, factor = feedback
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
-        slices = split_into_rank_slices(error_N, count)
-        if count > 1:
-            yield from quantized.reduce_scatter(comm, self._codec, slices, self._hops)
-        split_into_rank_slices(gradient_N, count)[comm.rank].copy_(slices[comm.rank])
-        slices[comm.rank].zero_()
+        own = yield from QuantizedAllreduce(self._router, self._codec).sum_own_slice(error_N)
+        gradient_N[own] = error_N[own]
+        error_N[own] = 0.0
 
-    def _message_buffers(self, index: int, parts: Sequence[Tensor]) -> list[BucketMessages]:
-        """Return the buffers for each part of a bucket, in the current format."""
-        senders = self._senders
-        key = (index, self._bits)
-        if key not in self._messages:
-            self._messages[key] = [
-                BucketMessages(
-                    self._codec,
-                    len(part),
-                    senders.count,
-                    self._hops if shard == senders.shard_id else (),
-                )
-                for shard, part in enumerate(parts)
-            ]
-        return self._messages[key]
+    def _find_mailbox(self, index: int, shard: int, n: int) -> Tensor:
+        """Return the (R, B) memory for the messages of a bucket's part of n elements. Local."""
+        key = index, shard, self._bits
+        if key not in self._mailboxes:
+            n_rows = count = self._senders.count
+            if self._router and shard == self._senders.shard_id:
+                n_rows = self._router.n_rows  # of the other parts, only the sums arrive
+            n_bytes = self._codec.message_bytes(math.ceil(n / count))
+            self._mailboxes[key] = self.residual_N.new_zeros(n_rows, n_bytes, dtype=torch.uint8)
+        return self._mailboxes[key]
 
     def _reduce_scatter_in_node(self, parts: Sequence[Tensor]) -> Iterator[AsyncOpHandle]:
         """Reduce-scatter a gradient bucket among the ranks of this node, in full precision.
@@ -392,14 +387,3 @@ class QuantizedReducer(QuantizationResidual):
             peers = (rank for rank in range(inside.size) if rank != inside.rank)
             handles += [inside.isend(message, rank, _NODE_GATHER_TAG) for rank in peers]
         return join_handles(handles)
-
-
-def warn_of_unused_kernels(comm: Communicator, reason: str) -> None:
-    """Say on rank 0 that the requested Triton kernels are not used, and why. Local."""
-    if comm.rank == 0:
-        text = (
-            f'warning: exchange.gpu_kernel = "triton" is not used, because {reason}. All ranks '
-            'continue as with gpu_kernel = "torch"'
-        )
-        warn_user(text)
-        logging.getLogger(__name__).info("%s", text)

@@ -11,32 +11,32 @@ Consecutive buckets are interleaved, so that kernels run during the transfers be
     kernels                      | encode i         | decode i - 1 | sum and encode i
 
 Only one collective is in flight at a time, since NCCL's communicators could block each other.
-With groups of nodes, a bucket instead takes the four steps of `int4_groups_gpu.py` in turn.
+With groups of nodes, a bucket instead takes its four hops in turn.
 """
 
 from __future__ import annotations
 
-import math
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from typing import Literal
 
-import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
-from hpctrain.compress.int4.device_codec import Bfloat16DeviceCodec, DeviceCodec, Int4DeviceCodec
-from hpctrain.compress.int4.levels import CHUNK
+from hpctrain.compress.int4.allreduce import QuantizedAllreduce
+from hpctrain.compress.int4.codec import Bfloat16Codec, Codec, Feedback
+from hpctrain.compress.int4.fused import choose_int4_codec
+from hpctrain.compress.int4.slices import Slices
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model
 from hpctrain.exchange.int4_allreduce import QuantizationResidual
-from hpctrain.exchange.int4_groups_gpu import GpuGroupRoutes
 from hpctrain.transport import nccl_network
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator, GpuReducer
+from hpctrain.transport.communicator import AsyncOpHandle, GpuReducer
 from hpctrain.transport.communicator_base import time_communication
+from hpctrain.transport.multi_leader.slice_routers import GpuRouter, PausingGpuRouter, Router
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 
-CodecChooser = Callable[[Communicator, torch.device], DeviceCodec]
-"""Returns a 4-bit codec that works on all ranks. Collective."""
 _DIVISOR_TIMEOUT_S = 0.002
 """Seconds that a bucket waits for the ranks to agree on the number to divide gradients by.
 
@@ -55,7 +55,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: The model and its ranks.
         reducer: The NCCL reducer that carries the messages.
         groups: The ranks of each sender, which sum their gradients before quantizing.
-        choose_fused_codec: Provides the codec for 4 bits, in place of the torch code.
+        gpu_kernel: The configured implementation of the 4-bit codec.
     """
 
     name = "quantized all-reduce"
@@ -68,7 +68,7 @@ class GpuQuantizedReducer(QuantizationResidual):
         context: ExchangeContext,
         reducer: GpuReducer,
         groups: Sequence[Sequence[int]],
-        choose_fused_codec: CodecChooser | None = None,
+        gpu_kernel: Literal["auto", "torch", "triton"] = "auto",
     ) -> None:
         flat = context.flat
         self._comm = context.comm
@@ -86,8 +86,8 @@ class GpuQuantizedReducer(QuantizationResidual):
         residual_length = 0
         for bucket in buckets:
             n = bucket.stop - bucket.start
-            chunks_per_slice = math.ceil(n / (links.group_size * links.n_groups * CHUNK))
-            shard_length = chunks_per_slice * links.n_groups * CHUNK
+            slices = Slices.of_whole_chunks(n, links.group_size * links.n_groups)
+            shard_length = links.n_groups * slices.width
             start = min(n, links.local_rank * shard_length)
             stop = min(n, (links.local_rank + 1) * shard_length)
             in_gradient = slice(bucket.start + start, bucket.start + stop)
@@ -103,21 +103,25 @@ class GpuQuantizedReducer(QuantizationResidual):
         self._in_flight = False
         levels = context.gather_group_levels(links.local_rank, links.group_index)
         hops = plan_hops(links.n_groups, links.group_index, levels)
-        # Without groups of nodes there is a single hop, which is a plain all-to-all.
-        self._routes = GpuGroupRoutes(hops, links, device) if len(hops) > 1 else None
+        self._router: Router
+        if len(hops) > 1:
+            self._router = GpuRouter(hops, *group_index_and_count, self._exchange_rows, device)
+        else:
+            self._router = PausingGpuRouter(hops, links)
         with links.use_comm_stream():
-            if choose_fused_codec:
-                int4 = choose_fused_codec(self._comm, device)
-            else:
-                int4 = Int4DeviceCodec(device)
-        self._codecs: dict[int, DeviceCodec] = {16: Bfloat16DeviceCodec(), 4: int4}
-        self._summed: tuple[Tensor, Tensor] | None = None
-        """This rank's quantized sum that is still to be all-gathered, and its bucket."""
+            int4 = choose_int4_codec(
+                self._comm, device, flat.n_params, gpu_kernel=gpu_kernel, min_blocks=1
+            )
+        self._codecs: dict[int, Codec] = {16: Bfloat16Codec(), 4: int4}
+        self._unfinished: Iterator[object] = iter(())
+        """The last bucket's task, whose sum is still to be all-gathered and decoded."""
         widths = " or ".join(f"{bits} ({self._codecs[bits].kernel})" for bits in formats)
         self.algorithm = f"{widths} bits per element, all-to-all and all-gather, by {reducer.name}"
-        if self._routes:
+        if len(hops) > 1:
             self.algorithm += ", with leaders in groups"
         self.algorithm += nccl_network.describe_internode_network(context.comm.topology.n_nodes)
+        if int4.failure:
+            self.algorithm += f"; {int4.failure}"
         self._deferred: list[tuple[int, Tensor]] = []
         """Buckets that are ready, but whose divisor has not arrived."""
         self._divisor_task: Generator[AsyncOpHandle, None, int] | None = None
@@ -202,58 +206,54 @@ class GpuQuantizedReducer(QuantizationResidual):
         """
         for index, bucket in self._deferred:
             with self._links.use_comm_stream():
-                message_bytes, part_bytes = self._advance_pipeline(index, bucket)
-                self._record_bytes_sent(message_bytes, part_bytes)
+                self._advance_pipeline(index, bucket)
+            self._record_bytes_sent(index)
         self._deferred.clear()
 
-    def _advance_pipeline(self, index: int, bucket: Tensor) -> tuple[int, int]:
-        """Sum this rank's slice of a bucket, and complete the previous bucket. Collective.
+    def _advance_pipeline(self, index: int, bucket: Tensor) -> None:
+        """Sum this rank's slice of a bucket, and complete the previous bucket. Collective."""
+        shard = self._padded_slices[index]
+        padding = self._links.group_size * (shard.stop - shard.start) - len(bucket)
+        part_N = self._links.reduce_scatter(pad(bucket, (0, padding)) if padding else bucket)
+        feedback = Feedback(self.residual_N[shard], part_N, 1 / self._divided_by)
+        task = self._sum_between_nodes(feedback, self._next_N[shard], bucket)
+        # The two buckets take turns, as the module's docstring shows.
+        for _ in range(3):
+            next(self._unfinished, None)
+            next(task, None)
+        self._unfinished = task
 
-        Returns the bytes of one quantized message and of this rank's float32 part, for statistics.
-        """
-        links = self._links
+    def _sum_between_nodes(
+        self, feedback: Feedback, error_N: Tensor, bucket: Tensor
+    ) -> Iterator[object]:
+        """Overwrite a bucket with its sum, pausing between kernels and transfers. Collective."""
         codec = self._codecs[self._bits]
-        own = links.group_index
-        residual_PN = self.residual_N[self._padded_slices[index]].view(links.n_groups, -1)
-        error_PN = self._next_N[self._padded_slices[index]].view_as(residual_PN)
-        padding = links.group_size * error_PN.numel() - len(bucket)
-        padded = torch.cat([bucket, bucket.new_zeros(padding)]) if padding else bucket
-        part_PN = links.reduce_scatter(padded).view_as(residual_PN)
-        # The previous bucket's last steps alternate with this one's; see the module's docstring.
-        previous = self._summed
-        if previous:
-            previous_sum_1B, previous_bucket = previous
-            wait_for_sums = links.start_all_gather(previous_sum_1B)
-        outgoing_PB = codec.encode(residual_PN, part_PN, 1 / self._divided_by, own, error_PN)
-        if self._routes:
-            sums_PB = self._routes.allreduce(codec, outgoing_PB, error_PN)
-            codec.decode(links.all_gather(sums_PB, inside=True), bucket)
-            return outgoing_PB.shape[1], part_PN.nbytes
-        if previous:
-            sums_MB = links.all_gather(wait_for_sums(), inside=True)
-        wait_for_slices = links.start_all_to_all(outgoing_PB)
-        if previous:
-            codec.decode(sums_MB, previous_bucket)
-        self._summed = codec.encode_sum(wait_for_slices(), own, error_PN[own]), bucket
-        return outgoing_PB.shape[1], part_PN.nbytes
+        allreduce = QuantizedAllreduce(self._router, codec)
+        sums_MB = yield from allreduce.sum_into_messages(error_N, feedback)
+        sums_MB = self._links.all_gather_inside(sums_MB)
+        yield None
+        codec.decode(sums_MB, Slices.of_whole_chunks(len(bucket), len(sums_MB)), bucket)
+
+    def _exchange_rows(self, rows_RB: Tensor, sent: list[int], received: list[int]) -> Tensor:
+        """Send each node its number of rows, and return those that arrive. Collective."""
+        wait_for_rows = self._links.start_all_to_all(rows_RB, sent, received)
+        return wait_for_rows()
 
     def _finish_last_bucket(self) -> None:
         """All-gather and decode the sums of the last bucket in the pipeline. Collective."""
-        if self._summed:
-            sum_1B, bucket = self._summed
-            sums_PB = self._links.all_gather(sum_1B, inside=False)
-            self._codecs[self._bits].decode(self._links.all_gather(sums_PB, inside=True), bucket)
-            self._summed = None
+        for _ in self._unfinished:
+            pass
 
-    def _record_bytes_sent(self, message_bytes: int, part_bytes: int) -> None:
+    def _record_bytes_sent(self, index: int) -> None:
         """Add the bytes that this rank sent for one gradient bucket to the traffic statistics.
 
         Bytes within a node and between nodes are counted separately.
         """
         links = self._links
-        n_messages = self._routes.n_messages if self._routes else 2 * (links.n_groups - 1)
-        between = n_messages * message_bytes
-        inside = (links.group_size - 1) * (part_bytes + links.n_groups * message_bytes)
+        part_N = self.residual_N[self._padded_slices[index]]
+        message_bytes = self._codecs[self._bits].message_bytes(len(part_N) // links.n_groups)
+        between = self._router.n_messages * message_bytes
+        inside = (links.group_size - 1) * (part_N.nbytes + links.n_groups * message_bytes)
         if self._comm.topology.n_nodes == 1:
             inside += between
             between = 0

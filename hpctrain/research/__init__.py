@@ -18,7 +18,6 @@ exchange/
                                 (Alistarh et al. 2017, arXiv 1610.02132)
     delayed_allreduce.py        delayed gradients (Stich et al. 2021, arXiv 2103.02351)
     density_tuner.py            tuning of top-k's density (Khirirat et al. 2021, arXiv 2003.06377)
-    fused_codec.py              Triton kernels for 4-bit gradients
 batch/
     goodput.py                  Pollux's goodput (Qiao et al. 2021, OSDI)
     adabatch.py                 AdaBatch (Devarakonda et al. 2017, arXiv 1712.02029)

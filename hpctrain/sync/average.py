@@ -39,10 +39,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4.allreduce import QuantizedCollectives
-from hpctrain.compress.int4.allreduce_gpu import GpuQuantizedCollectives
-from hpctrain.compress.int4.codec import make_int4_codec
-from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
+from hpctrain.compress.int4.allreduce import QuantizedAllreduce
+from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.errors import NonFinite
 from hpctrain.params import vector_ops
 from hpctrain.state import Placed, State
@@ -51,7 +49,7 @@ from hpctrain.sync.outer_optimizer import Nesterov, SlowMo
 from hpctrain.sync.payload_shard import PayloadShard
 from hpctrain.sync.rule import RuleContext, ShardedRule, TrainingStepInfo, check_param_dtype
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.tensor_collectives import NcclCollectives
+from hpctrain.transport.multi_leader.slice_routers import GpuRouter, HostRouter
 
 _GRADIENT_NORM_DECAY = 0.9**8  # GRAWA's smoothing factor, 0.43
 _MAX_PERIOD_FACTOR = 4
@@ -70,6 +68,8 @@ class LocalSgdRule(ShardedRule):
 
     _sums_within_nodes = True
     """True if the replicas of a node are summed exactly, before anything is quantized."""
+    kernel_failure = ""
+    """Why the 4 bits are encoded without the fused kernels, if these have failed."""
 
     def __init__(self, config: Average, context: RuleContext) -> None:
         super().__init__(config, context, self._adaptive_sync_period)
@@ -95,20 +95,27 @@ class LocalSgdRule(ShardedRule):
         has_momentum = isinstance(config.outer, SlowMo | Nesterov)
         self._outer_momentum_K = self.params.new_zeros() if has_momentum else None
 
-    def _connect_int4(self) -> QuantizedCollectives | GpuQuantizedCollectives | None:
+    def _connect_int4(self) -> QuantizedAllreduce | None:
         """Return the 4-bit collectives, or None if this rank sends nothing. Collective."""
         members = self.members
         device = self._payload.device
         comm = members.between_nodes if self._sums_within_nodes else members.across
+        in_one_node = self._sums_within_nodes and members.all_ranks.topology.n_nodes == 1
+        if members.size == 1 or in_one_node:
+            return None
+        codec = choose_int4_codec(members.all_ranks, device, self._payload.n_params, min_blocks=1)
+        self.kernel_failure = codec.failure
         if comm is None or comm.size == 1:
             return None
         hops = members.plan_hops(from_nodes=self._sums_within_nodes)
         if device.type == "cpu":
-            return QuantizedCollectives(comm, make_int4_codec(self._payload.n_params), hops)
-        links = members.connect(comm)
-        if isinstance(links, NcclCollectives):
-            return GpuQuantizedCollectives(links, hops, device)
-        return QuantizedCollectives(comm, GpuInt4Codec(), hops)
+            return QuantizedAllreduce(HostRouter(comm, hops), codec)
+        router = GpuRouter(hops, comm.rank, comm.size, members.connect(comm).exchange_rows, device)
+        int4 = QuantizedAllreduce(router, codec)
+        # NCCL allocates a peer's buffers at their first use. Trigger that now, before torch's
+        # caching allocator can take all GPU memory.
+        int4.allreduce(torch.zeros(comm.size, dtype=torch.float32, device=device))
+        return int4
 
     def observe(self, at: TrainingStepInfo) -> None:
         """Add this step's learning rate to a running sum. Local.

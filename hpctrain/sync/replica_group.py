@@ -137,6 +137,7 @@ class ReplicaGroup:
             replicas, ordered by replica. None on a surplus rank, whose local index does not exist
             in the group's smallest replica.
         everyone: True if the group contains all ranks.
+        all_ranks: The communicator of all ranks of the group.
         part: The slice of a vector that this rank communicates; empty on a surplus rank.
         parts: The slices of all ranks of a replica, other than surplus ones.
         shards: The ranks whose shards make up this replica's model.
@@ -169,6 +170,7 @@ class ReplicaGroup:
         self.size = max(replicas) + 1
 
         # Splitting is collective, so surplus ranks take part too.
+        self.all_ranks = comm if self.everyone else comm.split_by(group_of)
         self.inside = comm.split_by(replica_of)
         across = _split_across_replicas(comm, replica_of, group_of)
 

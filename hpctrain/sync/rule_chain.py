@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from hpctrain.errors import ConfigError
 from hpctrain.migrations.components import add_rule_layout, drop_ignored_buffers
 from hpctrain.state import State
+from hpctrain.sync.average import LocalSgdRule
 from hpctrain.sync.config import RuleTable
 from hpctrain.sync.optimizer_guard import OptimizerGuard
 from hpctrain.sync.orthogonal import OrthogonalOuterRule
@@ -117,6 +118,12 @@ class RuleChain:
     def sync_rule_names(self) -> list[str]:
         """Names of the configured synchronization methods, each its index and its kind. Local."""
         return [named.name for named in self._rules]
+
+    @property
+    def kernel_failures(self) -> list[str]:
+        """Why rules do without their fused kernels, for the run's summary. Local."""
+        rules = [named.rule for named in self._rules if isinstance(named.rule, LocalSgdRule)]
+        return sorted({rule.kernel_failure for rule in rules} - {""})
 
     @property
     def sync_group_indices(self) -> list[tuple[int, ...]]:

@@ -131,6 +131,7 @@ def format_startup_summary(
         rules = ", ".join(rule.describe() for rule in ctx.sync_rules.resolve(run.sync))
         count = ctx.replicas.n_replicas
         lines.append(f"sync      {count} replica{'s' if count > 1 else ''}: {rules}")
+        lines += [f"          {failure}" for failure in ctx.sync_rules.kernel_failures]
     if goal := EarlyStopping(run.evaluate).goal:
         lines.append(f"best      keeps {goal} in {BEST_MODEL_FILE}")
     if faster := suggest_gpu_speedups(run.train, ctx.device):

@@ -377,26 +377,20 @@ class TwoLevelGpuCollectives(Protocol):
         The input has shape (group_size * n,), and the result (n,).
         """
 
-    def start_all_to_all(self, send_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
+    def start_all_to_all(
+        self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
+    ) -> Callable[[], torch.Tensor]:
         """Start an all-to-all among the ranks that have the same local rank, one in each group.
 
-        Row p of the input is sent to group p, and row p of the result was received from it.
+        The counts give the number of rows that go to each group, and that come from each.
 
         Returns:
             A function that makes the current stream wait, and returns the result. Keep the input
             unchanged until it is called, and start no other collective.
         """
 
-    def exchange_rows(
-        self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
-    ) -> torch.Tensor:
-        """Run an all-to-all across the groups, with a given number of rows to and from each."""
-
     def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
-        """Start `all_gather` across the groups, and return a function that waits for the result."""
+        """Start an all-gather across the groups, and return a function that waits for its rows."""
 
-    def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        """All-gather a matrix, and return the rows of all participating ranks in rank order.
-
-        The ranks of this rank's group take part if `inside`, and otherwise one rank of each group.
-        """
+    def all_gather_inside(self, rows_PN: torch.Tensor) -> torch.Tensor:
+        """All-gather a matrix in this rank's group, and return all its rows in rank order."""

@@ -329,32 +329,25 @@ class NcclTwoLevelCollectives:
         _reduce_scatter(shard, full_N, group=self._intra_group)
         return shard
 
-    def start_all_to_all(self, send_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
-        recv_PN = torch.empty_like(send_PN)
-        work = dist.all_to_all_single(recv_PN, send_PN, group=self._inter_group, async_op=True)
-        return partial(_wait_for_result, work, recv_PN)
-
-    def exchange_rows(
+    def start_all_to_all(
         self, rows_PN: torch.Tensor, send_counts: list[int], receive_counts: list[int]
-    ) -> torch.Tensor:
+    ) -> Callable[[], torch.Tensor]:
         received = rows_PN.new_empty(sum(receive_counts), rows_PN.shape[1])
-        dist.all_to_all_single(
-            received, rows_PN, receive_counts, send_counts, group=self._inter_group
+        work = dist.all_to_all_single(
+            received, rows_PN, receive_counts, send_counts, group=self._inter_group, async_op=True
         )
-        return received
+        return partial(_wait_for_result, work, received)
 
     def start_all_gather(self, rows_PN: torch.Tensor) -> Callable[[], torch.Tensor]:
         gathered = rows_PN.new_empty(self.n_groups * len(rows_PN), rows_PN.shape[1])
         work = _all_gather(gathered, rows_PN, group=self._inter_group, async_op=True)
         return partial(_wait_for_result, work, gathered)
 
-    def all_gather(self, rows_PN: torch.Tensor, *, inside: bool) -> torch.Tensor:
-        group = self._intra_group if inside else self._inter_group
-        size = self.group_size if inside else self.n_groups
-        if size == 1:
+    def all_gather_inside(self, rows_PN: torch.Tensor) -> torch.Tensor:
+        if self.group_size == 1:
             return rows_PN
-        gathered = rows_PN.new_empty(size * len(rows_PN), rows_PN.shape[1])
-        _all_gather(gathered, rows_PN, group=group)
+        gathered = rows_PN.new_empty(self.group_size * len(rows_PN), rows_PN.shape[1])
+        _all_gather(gathered, rows_PN, group=self._intra_group)
         return gathered
 
 

@@ -18,6 +18,13 @@ def pinned_copy(values: Tensor, device: torch.device) -> Tensor:
     return empty_host_buffer(values.shape, values.dtype, device).copy_(values)
 
 
+def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
+    """Copy a host tensor to a GPU without blocking the host, or return it if `device` is a CPU."""
+    if device.type == "cpu":
+        return values
+    return pinned_copy(values, device).to(device, non_blocking=True)
+
+
 class AsyncHostCopy:
     """Non-blocking copy of a tensor from the GPU to the CPU, to be polled or waited for.
 

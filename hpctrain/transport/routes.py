@@ -18,8 +18,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
+from typing import Any, Generic, TypeVar
 
 import numpy as np
+from torch import Tensor
 
 from hpctrain.transport.bundled_transfers import BundlingCommunicator, RowHop, send_rows
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
@@ -31,20 +33,28 @@ Encoder = Callable[[Sequence[int], np.ndarray | None], Messages]
 """Adds the received messages to some parts, equally many to each and in their order, and encodes
 one message for each of these parts. What the messages do not hold stays in the parts.
 """
+_Hop = TypeVar("_Hop")
+_Rows = TypeVar("_Rows", np.ndarray, Tensor)
 
 
 @dataclass(frozen=True)
-class Route:
+class RouteOf(Generic[_Hop]):
     """One sender's hops."""
 
-    summing: Sequence[tuple[Sequence[int], RowHop]]
+    summing: Sequence[tuple[Sequence[int], _Hop]]
     """The parts that the sender encodes, each time with the hop that takes their messages."""
-    forwarding: Sequence[RowHop] = ()
+    forwarding: Sequence[_Hop] = ()
+    messages_per_sum: int = 1
+    """The number of messages that form a part's sum. They are forwarded as one row."""
 
     @property
     def summed_parts(self) -> Sequence[int]:
         """The ascending parts for which this sender adds up the messages of others."""
         return self.summing[1][0] if len(self.summing) > 1 else ()
+
+
+Route = RouteOf[RowHop]
+"""Hops that move arrays on the host, and that the tasks of `run_together` share."""
 
 
 def plan_flat_route(phases: Sequence[Communicator], *, gathers: bool) -> Route:
@@ -61,25 +71,35 @@ def plan_leader_route(hops: HostRoutes, *, gathers: bool) -> Route:
     summing: list[tuple[Sequence[int], RowHop]] = [(range(len(hops.group_of)), hops.to_leaders)]
     if gathers:
         summing.append((hops.led, hops.between_leaders))
-    else:
-        summing.append((hops.led, hops.to_owners))
-        summing.append((hops.led[hops.owned_row], hops.from_owners))
+        return Route(summing, [hops.to_members], messages_per_sum=max(hops.group_of) + 1)
+    summing.append((hops.led, hops.to_owners))
+    summing.append((hops.led[hops.owned_row], hops.from_owners))
     return Route(summing, [hops.to_members])
 
 
-def reduce_along(route: Route, encode: Encoder) -> Messages:
-    """Sum a vector over the senders, as a task of `run_together`. Collective.
+def reduce_along(
+    route: RouteOf[_Hop],
+    encode: Callable[[Sequence[int], _Rows | None], Generator[AsyncOpHandle, None, _Rows]],
+    send: Callable[[Any, Any], Generator[AsyncOpHandle, None, Any]] = send_rows,
+) -> Generator[AsyncOpHandle, None, _Rows]:
+    """Sum a vector over the senders, yielding the handles to wait on. Collective.
+
+    Args:
+        route: The hops.
+        encode: See `Encoder`.
+        send: Takes a hop and its messages, and returns those that arrive. With the default, this
+            is a task of `run_together`.
 
     Returns:
         The messages whose sum is the result: equally many for each part, in the parts' order.
     """
-    received_RB = None
+    received_RB: _Rows | None = None
     for parts, hop in route.summing:
         messages_RB = yield from encode(parts, received_RB)
-        received_RB = yield from send_rows(hop, messages_RB)
+        received_RB = yield from send(hop, messages_RB)
     assert received_RB is not None
     n_bytes = received_RB.shape[1]
     for hop in route.forwarding:
-        # All messages of a part travel as one row.
-        received_RB = yield from send_rows(hop, received_RB.reshape(len(route.summed_parts), -1))
+        sums = received_RB.reshape(-1, route.messages_per_sum * n_bytes)
+        received_RB = yield from send(hop, sums)
     return received_RB.reshape(-1, n_bytes)

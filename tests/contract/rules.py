@@ -11,7 +11,7 @@ from torch import nn
 
 from hpctrain.builders.optimizer import build_optimizer
 from hpctrain.builders.sync import build_rule
-from hpctrain.compress.int4.codec import Int4Codec
+from hpctrain.compress.int4.codec import Bfloat16Codec, Int4Codec
 from hpctrain.optimizer import Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.research.sync.fedaware import min_norm_convex_weights
@@ -25,6 +25,7 @@ from hpctrain.sync.rule import RuleContext, TrainingStepInfo
 from hpctrain.sync.rule_chain import NamedSyncRule, RuleChain
 from hpctrain.sync.sync_schedule import ElapsedStepsAndTime
 from hpctrain.transport.communicator import Communicator
+from tests.support.int4_messages import decode_vector, encode_vector
 
 N = 7
 STEPS = 12
@@ -298,28 +299,15 @@ def int4_average(node_of: Sequence[int]) -> Recursion:
 
 def int4_round_trip(x_N: np.ndarray) -> np.ndarray:
     """Return a vector after 4-bit quantization and dequantization."""
-    code, read = Int4Codec(), torch.zeros(len(x_N))
-    message = np.empty(code.message_bytes(len(x_N)), np.uint8)
-    code.encode(torch.tensor(x_N, dtype=torch.float32), message)
-    code.decode_and_add(message, read)
-    return read.double().numpy()
+    codec = Int4Codec()
+    message = encode_vector(codec, torch.tensor(x_N, dtype=torch.float32))
+    return decode_vector(codec, message, len(x_N)).double().numpy()
 
 
-class Lossless(Int4Codec):
+class Lossless(Bfloat16Codec):
     """Stands in for the 4-bit codec, so that the result does not depend on the slices."""
 
-    def message_bytes(self, n):
-        return 4 * n
-
-    def encode(self, x_N, message):
-        message.view(np.float32)[:] = x_N.numpy()
-
-    def decode_and_add(self, message, out_N, *, overwrite=False):
-        values_N = torch.from_numpy(message.view(np.float32))
-        if overwrite:
-            out_N.copy_(values_N)
-        else:
-            out_N.add_(values_N)
+    dtype = torch.float32
 
 
 CASES = {

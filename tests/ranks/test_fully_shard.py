@@ -582,7 +582,7 @@ def test_sync_rules_keep_sharded_weights_after_an_assignment_or_a_resize(
 @pytest.mark.parametrize(("rule", "atol"), [("fixed", 2e-3), ("scheduled", 4e-3)])
 def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch, rule, atol):
     """The rows travel in bfloat16, and the scheduled rule takes longer steps."""
-    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+    monkeypatch.setattr("hpctrain.sync.average.choose_int4_codec", lambda *_, **__: Lossless())
 
     def train(model, rows, **arguments):
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -604,7 +604,7 @@ def test_an_orthogonal_step_joins_the_rows_of_all_shards(comm, mesh, monkeypatch
 def test_stacked_experts_are_orthogonalized_by_the_shard_that_holds_them(comm, mesh, monkeypatch):
     from torch.distributed.fsdp import fully_shard
 
-    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+    monkeypatch.setattr("hpctrain.sync.average.choose_int4_codec", lambda *_, **__: Lossless())
 
     class Experts(torch.nn.Module):
         def __init__(self):

@@ -63,4 +63,4 @@ def test_4_bit_kernels_run_during_the_transfers_of_a_neighboring_bucket(monkeypa
     monkeypatch.setattr(nccl_reducer, "_wait_for_result", lambda _, x: events.append("wait") or x)
     config = Dense(wire_dtype="int4", gpu_kernel="triton", bucket_mib=0.2)
     int4.count_step(Job(layers=1, width=64, vocabulary=64), config)
-    assert "all-gather encode wait all-gather all-to-all decode wait encode_sum" in " ".join(events)
+    assert "all-gather encode wait all-gather all-to-all decode wait encode" in " ".join(events)

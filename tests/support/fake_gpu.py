@@ -11,6 +11,8 @@ Each thread has a current stream and a current device. An access to GPU memory o
 no event orders after another stream's fails (see `fake_gpu_streams.py`). After
 `torch.cuda.set_device(1)` a thread is like a script that never chose its GPU: the test fails if a
 call falls back on the current device.
+
+The fused kernels give way to their torch reference, unless a test asks for Triton's interpreter.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils import dlpack
 
+from hpctrain.compress import triton_launch
 from hpctrain.custom_loop.grad_sync.backward_hooks import BackwardCoordinator
 from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.params.dtensor import is_dtensor
@@ -475,9 +478,35 @@ def hooked(gpu: FakeGpu, method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def interpreted(gpu: FakeGpu, launch: Callable[..., None]) -> Callable[..., None]:
+    """Wrap `triton_launch.launch`, so that it works on the host and counts as one GPU operation."""
+    lock = threading.Lock()  # the interpreter has global state
+
+    def read_bytes(tensor: Tensor) -> Tensor:
+        values = tensor.detach().as_subclass(Tensor).flatten()
+        return torch.empty(len(values), dtype=values.dtype).copy_(values).view(torch.uint8)
+
+    def launch_on_host(name: str, grid: tuple[int, ...], *arguments: Any, **constants: int) -> None:
+        tensors = collect_tensors(arguments)
+        assert all(map(on_gpu, tensors)), f"{name}: a kernel cannot read a tensor on the cpu"
+        gpu.check_device(None)
+        with lock, torch._C.DisableTorchFunction():
+            before = [read_bytes(tensor) for tensor in tensors]
+            launch(name, grid, *move(arguments, Tensor), **constants)
+            pairs = zip(tensors, before, strict=True)
+            changed = [tensor for tensor, old in pairs if not read_bytes(tensor).equal(old)]
+        gpu.stream.launch(name, tensors, changed)
+
+    return launch_on_host
+
+
 @contextlib.contextmanager
-def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
-    """Simulate one GPU for every rank and for every thread that starts inside the block."""
+def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Iterator[FakeGpu]:
+    """Simulate one GPU for every rank and for every thread that starts inside the block.
+
+    With `interprets`, the fused kernels are checked and launched as on a real GPU. The process must
+    have been started with TRITON_INTERPRET=1, which Triton reads when it is imported.
+    """
     gpu = FakeGpu()
     run, start, outside = threading.Thread.run, threading.Thread.start, threading.current_thread()
     origins = {}
@@ -536,6 +565,10 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
         patch.setattr(
             torch.optim.Optimizer, "_group_tensors_by_device_and_dtype", staticmethod(grouped)
         )
+        if interprets:
+            patch.setattr(triton_launch, "launch", interpreted(gpu, triton_launch.launch))
+        else:
+            patch.setattr(triton_launch, "find_kernel_failure", lambda *_: "the GPU is simulated")
         patch.setattr(torch, "Generator", HostGenerator)
         patch.setattr(torch.autograd.Variable, "_execution_engine", gpu)
         patch.setattr(dlpack, "from_dlpack", shared)

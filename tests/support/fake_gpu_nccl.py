@@ -21,10 +21,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from hpctrain.compress.int4.gpu_codec import GpuInt4Codec
 from hpctrain.transport import nccl_reducer, tensor_collectives, threads
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
 from hpctrain.transport.communicator_base import join_handles
+from hpctrain.transport.multi_leader.slice_routers import HostRouter
 from tests.support.fake_gpu import on_gpu
 from tests.support.fake_gpu_streams import GPU, FakeEvent, FakeStream
 
@@ -271,5 +271,5 @@ def watch_rounds() -> Iterator[list[Communicator]]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tensor_collectives, "_create_process_group", create)
         patch.setattr(tensor_collectives.TensorCollectives, "exchange_rows", None)
-        patch.setattr(GpuInt4Codec, "encode", None)
+        patch.setattr(HostRouter, "send", None)
         yield created

@@ -9,10 +9,10 @@ import torch
 
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
 from hpctrain.builders.exchange import build_exchange
+from hpctrain.compress import triton_launch
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import DenseExchange
-from hpctrain.research.exchange import fused_codec as int4_fused
 from hpctrain.transport.nccl_reducer import NcclReducer
 
 
@@ -29,9 +29,12 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
     def make_reducer(backend: str, wire: str, names: list[str], scatter: bool) -> NcclReducer:
         return NcclReducer(comm, names=names, device=flat.device)
 
+    def launch(name: str, _grid: object, *arguments: object, **_: int) -> None:
+        counter.record(name.rpartition(".")[2], *arguments)
+
     with (
         count_on_meta_gpu(comm) as counter,
-        patch.multiple(int4_fused, launch=counter.record, find_kernel_problem=lambda _: ""),
+        patch.multiple(triton_launch, launch=launch, find_kernel_failure=lambda *_: ""),
     ):
         exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
         assert isinstance(exchange, DenseExchange)

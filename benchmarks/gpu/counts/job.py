@@ -16,6 +16,7 @@ from torch.utils import dlpack
 
 from benchmarks.gpu.counts.counter import DeviceCounter
 from benchmarks.gpu.models import VOCABULARY, build_gpt
+from hpctrain.compress import triton_launch
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
 from hpctrain.transport import nccl_reducer
 from tests.support.fake_communicator import FakeCommunicator
@@ -63,6 +64,8 @@ def count_on_meta_gpu(comm: FakeCommunicator, *modules: ModuleType) -> Iterator[
         stack.enter_context(patch.object(torch.cuda, "current_device", lambda: 0))
         stack.enter_context(patch.object(Tensor, "is_cuda", property(lambda t: t.is_meta)))
         stack.enter_context(patch.object(Tensor, "record_stream", lambda *_: None))
+        failure = "the meta device has no kernels"
+        stack.enter_context(patch.object(triton_launch, "find_kernel_failure", lambda *_: failure))
         for module in (nccl_reducer, *modules):
             stack.enter_context(patch.object(module, "dist", dist))
         replacements: dict[str, Any] = {

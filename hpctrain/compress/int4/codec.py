@@ -9,260 +9,237 @@ Each element is rounded to the nearest level:
 The levels are denser near zero, because most elements are small, and zero stays zero. Fewer bits
 are not enough for AdamW: the rounding error of 2 bits inflates its second moment several times.
 
-A message holds the scales (the upper 16 bits of a float32), then the codes d + 7; code j of a byte
-belongs to the j-th half of its chunk. An inf or NaN makes its entire chunk decode as inf or NaN.
-Everything is local and runs on the host, except `quantize_chunks` and `dequantize_chunks`.
+A message holds chunk after chunk: the scale (the upper 16 bits of a float32), then the codes d + 7.
+The low 4 bits of the bytes hold a chunk's first half, and the high 4 bits its second. A short slice
+is padded with zeros. An inf or NaN makes its entire chunk decode as inf or NaN.
 
-The numba kernels and the torch fallback give bitwise identical results; `numba_fallback.INT4`
-states their cost.
+Everything is local, works on any device, and never waits for a GPU.
+
+Shapes: L slices of W elements, G summands for each, R = L G messages of B bytes, C chunks of K
+elements, T thresholds.
 """
 
 from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
-from functools import partial
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from hpctrain.compress.int4 import levels
-from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
-from hpctrain.compress.kernel_threads import map_over_ranges
-from hpctrain.compress.numba_fallback import INT4, choose_numba_or_numpy
+from hpctrain.compress.int4.levels import CHUNK, CHUNK_BYTES, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.int4.slices import Slices, find_runs
+from hpctrain.transport.pinned_memory import copy_to_device
 
-_BLOCK_ELEMENTS = 64 * CHUNK
-"""Elements per block of the torch fallback, so that its temporaries fit in the CPU cache."""
-THRESHOLDS_T = torch.tensor(levels.THRESHOLDS, dtype=torch.float32, device="cpu")
+_HOST = torch.device("cpu")
+_HOST_BLOCK_CHUNKS = 256
+"""Chunks that the reference processes at a time on a CPU, so that they stay in its cache."""
+
+
+class Feedback(NamedTuple):
+    """The vector residual + factor * gradient, which a codec computes as it reads it."""
+
+    residual_N: Tensor
+    gradient_N: Tensor
+    factor: float
 
 
 class Codec(ABC):
-    """Encoder and decoder between float32 vectors and the messages of a quantized all-reduce."""
+    """Converts between the slices of a float32 vector and the messages of an all-reduce.
 
-    kernel: str
+    Messages are the rows of a uint8 matrix on the vector's device. Both methods raise a ValueError
+    before they change anything if the messages do not match the vector.
+    """
+
+    kernel = "torch"
     """The name of the implementation."""
+    failure = ""
+    """Why the fused kernels are not used, for the run's summary; empty if nothing has failed."""
 
     @abstractmethod
     def message_bytes(self, n: int) -> int:
         """Return the size in bytes of a message of n elements; always an even number."""
 
     @abstractmethod
-    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        """Quantize a float32 vector into `message`, and overwrite it with its rounding error.
+    def encode(
+        self,
+        x_N: Tensor,
+        slices: Slices,
+        parts: Sequence[int],
+        received_RB: Tensor,
+        messages_LB: Tensor,
+        feedback: Feedback | None = None,
+    ) -> None:
+        """Add messages to some slices, quantize the sums, and leave the errors in these slices.
 
-        Raises:
-            ValueError: the message does not match the vector; nothing was changed.
+        Args:
+            x_N: The vector.
+            slices: How it is cut.
+            parts: The L ascending slices.
+            received_RB: Equally many messages for each of them, in their order; R may be 0.
+            messages_LB: Gets the quantized sums.
+            feedback: Is read in place of `x_N`, and is not changed.
         """
 
     @abstractmethod
-    def decode_and_add(
-        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    def decode(
+        self, messages_RB: Tensor, slices: Slices, out_N: Tensor, *, adds: bool = False
     ) -> None:
-        """Decode a message, and add it to a float32 vector or overwrite that.
+        """Overwrite each slice with its message, or add equally many messages to each."""
 
-        Raises:
-            ValueError: the message does not match the vector; nothing was changed.
-        """
-
-    def encode_sum(
-        self,
-        residual_N: Tensor,
-        gradient_N: Tensor,
-        factor: float,
-        received_MB: np.ndarray,
-        error_N: Tensor,
-        message: np.ndarray,
-    ) -> None:
-        """Quantize residual + factor * gradient + the received messages, added in this order.
-
-        Args:
-            residual_N: The rounding error of earlier steps; it is not changed.
-            gradient_N: This rank's gradient.
-            factor: The gradient's weight.
-            received_MB: (M, bytes) the messages of M other ranks; M may be 0.
-            error_N: Gets the rounding error of the sum.
-            message: Gets the quantized sum.
-        """
-        torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
-        for received in received_MB:
-            self.decode_and_add(received, error_N)
-        self.encode(error_N, message)
-
-
-def make_int4_codec(max_elements: int) -> Int4Codec:
-    """Return the 4-bit codec for vectors of up to `max_elements`, using numba for long ones."""
-    return NumbaInt4Codec() if choose_numba_or_numpy(INT4, max_elements) == "numba" else Int4Codec()
+    def _check(self, x_N: Tensor, slices: Slices, *all_messages: Tensor) -> None:
+        """Raise a ValueError unless a vector and its messages have the right layout."""
+        if x_N.dtype != torch.float32 or x_N.shape != (slices.n,) or not x_N.is_contiguous():
+            raise ValueError(
+                f"quantization needs a contiguous float32 vector of {slices.n} elements; got "
+                f"{x_N.dtype} of shape {tuple(x_N.shape)} with strides {x_N.stride()}"
+            )
+        n_bytes = self.message_bytes(slices.longest)
+        for rows in all_messages:
+            if rows.dtype != torch.uint8 or rows.shape[1] != n_bytes or not rows.is_contiguous():
+                raise ValueError(
+                    f"a message of {slices.longest} elements must be {n_bytes} contiguous bytes "
+                    f"(uint8); got {rows.dtype} of shape {tuple(rows.shape)} with strides "
+                    f"{rows.stride()}"
+                )
 
 
 class Int4Codec(Codec):
-    """The 4-bit codec in torch operations: the fallback, and the reference for the kernels."""
+    """The 4-bit codec in torch operations: the fallback, and the reference for the kernels.
 
-    kernel = "numpy"  # the name of every fallback in `numba_fallback.py`
+    Args:
+        device: The device of the vectors.
+        block_chunks: The chunks to process at a time. An element needs 30 bytes of temporaries.
+    """
+
+    def __init__(
+        self, device: torch.device = _HOST, block_chunks: int = _HOST_BLOCK_CHUNKS
+    ) -> None:
+        self._block_chunks = block_chunks
+        thresholds_T = torch.tensor(levels.THRESHOLDS, dtype=torch.float32, device=_HOST)
+        self._thresholds_T = copy_to_device(thresholds_T, device)
+        if device.type == "cpu":
+            self.kernel = "numpy"  # the name of every fallback in `numba_fallback.py`
 
     def message_bytes(self, n: int) -> int:
-        return math.ceil(n / CHUNK) * (SCALE_BYTES + CODE_BYTES)
+        return math.ceil(n / CHUNK) * CHUNK_BYTES
 
-    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
-        scales, codes = self._split_scales_and_codes(message)
-        for chunks, rows in _iter_padded_chunks(x_N):
-            encode_int4_chunks(chunks, scales[rows], codes[rows])
-
-    def decode_and_add(
-        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
-    ) -> None:
-        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
-        scales, codes = self._split_scales_and_codes(message)
-        for chunks, rows in _iter_padded_chunks(out_N):
-            decode_add_int4_chunks(chunks, scales[rows], codes[rows], overwrite)
-
-    def _split_scales_and_codes(self, message: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        """Split a quantized byte buffer into views of its per-chunk scales and its 4-bit codes.
-
-        For C chunks, their shapes are (C,) and (C, bytes).
-        """
-        n_chunks = len(message) // (SCALE_BYTES + CODE_BYTES)
-        codes = message[SCALE_BYTES * n_chunks :].reshape(n_chunks, CODE_BYTES)
-        return message[: SCALE_BYTES * n_chunks].view(np.int16), codes
-
-
-class NumbaInt4Codec(Int4Codec):
-    """The 4-bit codec in numba kernels, which pass over memory once and use the rank's cores."""
-
-    kernel = "numba"
-
-    def __init__(self) -> None:
-        from hpctrain.compress.int4 import codec_numba as int4_numba
-
-        self._kernels = int4_numba
-
-    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        no_gradient = x_N[:0]
-        no_messages = np.empty((0, message.size), np.uint8)
-        self.encode_sum(x_N, no_gradient, 0.0, no_messages, x_N, message)
-
-    def encode_sum(
+    def encode(
         self,
-        residual_N: Tensor,
-        gradient_N: Tensor,
-        factor: float,
-        received_MB: np.ndarray,
-        error_N: Tensor,
-        message: np.ndarray,
+        x_N: Tensor,
+        slices: Slices,
+        parts: Sequence[int],
+        received_RB: Tensor,
+        messages_LB: Tensor,
+        feedback: Feedback | None = None,
     ) -> None:
-        _check_vector_and_message(error_N, message, self.message_bytes(error_N.numel()))
-        summands = residual_N.numpy(), gradient_N.numpy(), factor, received_MB
-        encode = partial(self._kernels.encode_sum, *summands, error_N.numpy(), message)
-        map_over_ranges(encode, math.ceil(len(error_N) / CHUNK), CHUNK)
+        self._check(x_N, slices, received_RB, messages_LB)
+        runs = find_runs(slices, tuple(parts))
+        for columns, in_message in self._iter_blocks(slices, max(len(parts), len(received_RB))):
+            sums_LW = x_N.new_zeros(len(parts), columns.stop - columns.start)
+            copies = []
+            for run in runs:
+                own = run.view(x_N)[:, columns]
+                padded = sums_LW[run.rows, : own.shape[1]]
+                copies.append((own, padded))
+                if feedback:
+                    residual = run.view(feedback.residual_N)[:, columns]
+                    gradient = run.view(feedback.gradient_N)[:, columns]
+                    torch.add(residual, gradient, alpha=feedback.factor, out=padded)
+                else:
+                    padded.copy_(own)
+            if len(received_RB):
+                _add_summands(sums_LW, _dequantize(received_RB[:, in_message]))
+            chunks_CB = _quantize(sums_LW.view(-1, CHUNK), self._thresholds_T)
+            messages_LB[:, in_message] = chunks_CB.view(len(parts), -1)
+            for own, padded in copies:
+                own.copy_(padded)
 
-    def decode_and_add(
-        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    def decode(
+        self, messages_RB: Tensor, slices: Slices, out_N: Tensor, *, adds: bool = False
     ) -> None:
-        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
-        decode = partial(self._kernels.decode_and_add, message, out_N.numpy(), overwrite)
-        map_over_ranges(decode, math.ceil(len(out_N) / CHUNK), CHUNK)
+        self._check(out_N, slices, messages_RB)
+        if not adds and out_N.is_cpu:
+            out_N.zero_()  # the kernels add to zero, which turns -0.0 into 0.0
+            adds = True
+        for columns, in_message in self._iter_blocks(slices, len(messages_RB)):
+            _write_slices(_dequantize(messages_RB[:, in_message]), slices, out_N, columns, adds)
+
+    def _iter_blocks(self, slices: Slices, n_rows: int) -> Iterator[tuple[slice, slice]]:
+        """Yield the elements and the bytes of each block, which has some chunks of every row."""
+        if not n_rows:
+            return
+        n_chunks = math.ceil(slices.longest / CHUNK)
+        step = math.ceil(self._block_chunks / n_rows)
+        for start in range(0, n_chunks, step):
+            stop = min(start + step, n_chunks)
+            yield slice(start * CHUNK, stop * CHUNK), slice(start * CHUNK_BYTES, stop * CHUNK_BYTES)
 
 
 class Bfloat16Codec(Codec):
-    """The codec that rounds each element to bfloat16."""
+    """The codec that rounds each element to bfloat16. It does not write a message's padding."""
 
-    kernel = "torch"
+    dtype = torch.bfloat16
 
     def message_bytes(self, n: int) -> int:
-        return 2 * n
+        return self.dtype.itemsize * n
 
-    def encode(self, x_N: Tensor, message: np.ndarray) -> None:
-        _check_vector_and_message(x_N, message, self.message_bytes(x_N.numel()))
-        x_N.sub_(self._view_as_bfloat16(message).copy_(x_N))
-
-    def decode_and_add(
-        self, message: np.ndarray, out_N: Tensor, *, overwrite: bool = False
+    def encode(
+        self,
+        x_N: Tensor,
+        slices: Slices,
+        parts: Sequence[int],
+        received_RB: Tensor,
+        messages_LB: Tensor,
+        feedback: Feedback | None = None,
     ) -> None:
-        _check_vector_and_message(out_N, message, self.message_bytes(out_N.numel()))
-        values_N = self._view_as_bfloat16(message)
-        if overwrite:
-            out_N.copy_(values_N)
-        else:
-            out_N.add_(values_N)
+        self._check(x_N, slices, received_RB, messages_LB)
+        for run in find_runs(slices, tuple(parts)):
+            sums = run.view(x_N)
+            if feedback:
+                residual = run.view(feedback.residual_N)
+                torch.add(residual, run.view(feedback.gradient_N), alpha=feedback.factor, out=sums)
+            if len(received_RB):
+                summands_LGW = received_RB.view(self.dtype).unflatten(0, (len(parts), -1))
+                _add_summands(sums, summands_LGW[run.rows, :, : run.length].flatten(0, 1))
+            sums.sub_(messages_LB.view(self.dtype)[run.rows, : run.length].copy_(sums))
 
-    def _view_as_bfloat16(self, message: np.ndarray) -> Tensor:
-        return torch.from_numpy(message.view(np.int16)).view(torch.bfloat16)
-
-
-def _check_vector_and_message(vector_N: Tensor, message: np.ndarray, nbytes: int) -> None:
-    """Check that a float32 vector and its encoded buffer of `nbytes` fit the codec.
-
-    Both must have the right dtype and shape, and be contiguous.
-
-    Raises:
-        ValueError: one of them is wrong.
-    """
-    if vector_N.dtype != torch.float32 or vector_N.ndim != 1 or not vector_N.is_contiguous():
-        raise ValueError(
-            f"quantization needs a contiguous 1-D float32 vector; got {vector_N.dtype} of shape "
-            f"{tuple(vector_N.shape)} with strides {vector_N.stride()}"
-        )
-    if message.dtype != np.uint8 or message.shape != (nbytes,) or not message.flags.c_contiguous:
-        raise ValueError(
-            f"the message of {len(vector_N)} elements must be {nbytes} contiguous bytes (uint8); "
-            f"got {message.dtype} of shape {message.shape} with strides {message.strides}"
-        )
+    def decode(
+        self, messages_RB: Tensor, slices: Slices, out_N: Tensor, *, adds: bool = False
+    ) -> None:
+        self._check(out_N, slices, messages_RB)
+        _write_slices(messages_RB.view(self.dtype), slices, out_N, slice(None), adds)
 
 
-def _iter_padded_chunks(vector_N: Tensor) -> Iterator[tuple[np.ndarray, slice]]:
-    """Yield a vector as writable arrays of whole 256-element chunks, for 4-bit quantization.
-
-    Each array comes with the slice of the chunk indices that it covers.
-
-    A partial last chunk is zero-padded and copied back afterwards.
-    """
-    values_N = vector_N.numpy()
-    n_full, remainder = divmod(len(values_N), CHUNK)
-    yield values_N[: n_full * CHUNK], slice(n_full)
-    if remainder:
-        last = np.zeros(CHUNK, np.float32)
-        last[:remainder] = values_N[-remainder:]
-        yield last, slice(n_full, None)
-        values_N[-remainder:] = last[:remainder]
+def _add_summands(sums_LW: Tensor, summands_RW: Tensor) -> None:
+    """Add equally many consecutive rows to each row of `sums_LW`."""
+    summands_LGW = summands_RW.unflatten(0, (len(sums_LW), -1))
+    if sums_LW.is_cpu:
+        for summand_LW in summands_LGW.unbind(1):  # in the order of the fused kernels
+            sums_LW += summand_LW
+    else:
+        sums_LW += summands_LGW.sum(1, dtype=torch.float32)  # one launch for any number of ranks
 
 
-def encode_int4_chunks(x_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray) -> None:
-    """Quantize whole 256-element chunks to 4-bit codes with one scale each, using torch.
-
-    `x_N` is overwritten with its rounding error.
-    """
-    for start in range(0, len(x_N), _BLOCK_ELEMENTS):
-        x_CK = torch.from_numpy(x_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
-        rows = slice(start // CHUNK, start // CHUNK + len(x_CK))
-        scales, codes = quantize_chunks(x_CK)
-        scales_C[rows] = scales.view(torch.int16).numpy()
-        codes_CB[rows] = codes.numpy()
-
-
-def decode_add_int4_chunks(
-    out_N: np.ndarray, scales_C: np.ndarray, codes_CB: np.ndarray, overwrite: bool
+def _write_slices(
+    values_RW: Tensor, slices: Slices, out_N: Tensor, columns: slice, adds: bool
 ) -> None:
-    """Dequantize chunks of 4-bit codes with torch, and add them to `out_N` or overwrite it."""
-    for start in range(0, len(out_N), _BLOCK_ELEMENTS):
-        out_CK = torch.from_numpy(out_N[start : start + _BLOCK_ELEMENTS]).view(-1, CHUNK)
-        rows = slice(start // CHUNK, start // CHUNK + len(out_CK))
-        if overwrite:
-            out_CK.zero_()
-        scales = torch.from_numpy(scales_C[rows]).view(torch.bfloat16)
-        out_CK += dequantize_chunks(scales, torch.from_numpy(codes_CB[rows]))
+    """Write decoded messages to some columns of all slices, as `Codec.decode` describes."""
+    values_LGW = values_RW.unflatten(0, (slices.n_slices, -1))
+    for run in find_runs(slices, tuple(range(slices.n_slices))):
+        own = run.view(out_N)[:, columns]
+        values = values_LGW[run.rows, :, : own.shape[1]].flatten(0, 1)
+        if adds:
+            _add_summands(own, values)
+        else:
+            own.copy_(values)
 
 
-def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[Tensor, Tensor]:
-    """Quantize C chunks of 256 floats to 4 bits per element, on any device.
-
-    Returns one scale per chunk (C,) and the codes, packed two to a byte (C, 128).
-
-    Args:
-        x_CK: (C, 256), float32; overwritten with the rounding error.
-        thresholds_T: `THRESHOLDS_T` on the device of `x_CK`.
-    """
+def _quantize(x_CK: Tensor, thresholds_T: Tensor) -> Tensor:
+    """Return the (C, 130) bytes of C chunks, and overwrite the chunks with their rounding error."""
     total = magnitude = x_CK.abs()
     while total.shape[1] > 1:  # pairwise, in the same order as the numba kernel
         total = total[:, : total.shape[1] // 2] + total[:, total.shape[1] // 2 :]
@@ -278,11 +255,11 @@ def quantize_chunks(x_CK: Tensor, thresholds_T: Tensor = THRESHOLDS_T) -> tuple[
     low, high = (signed + levels.ZERO_CODE).to(torch.uint8).split(CODE_BYTES, 1)
     # Subtract the decoded value, d (A + B |d|) * scale.
     x_CK.sub_(level.mul_(B).add_(A).mul_(signed).mul_(scale))
-    return scales_C, low | (high << 4)
+    return torch.cat([scales_C[:, None].view(torch.uint8), low | (high << 4)], 1)
 
 
-def dequantize_chunks(scales_C: Tensor, codes_CB: Tensor) -> Tensor:
-    """Decode 4-bit codes and their scales into (C, 256) float32 values, on their device."""
-    # The low 4 bits of the bytes hold a chunk's first half, and the high 4 bits its second.
-    signed = torch.cat([codes_CB & 15, codes_CB >> 4], 1).float().sub_(levels.ZERO_CODE)
-    return signed.abs().mul_(B).add_(A).mul_(signed).mul_(scales_C[:, None])
+def _dequantize(messages_RB: Tensor) -> Tensor:
+    """Return the (R, W) float32 values of messages."""
+    scales, codes = messages_RB.unflatten(1, (-1, CHUNK_BYTES)).split([SCALE_BYTES, CODE_BYTES], 2)
+    signed = torch.cat([codes & 15, codes >> 4], 2).float().sub_(levels.ZERO_CODE)
+    return signed.abs().mul_(B).add_(A).mul_(signed).mul_(scales.view(torch.bfloat16)).flatten(1)

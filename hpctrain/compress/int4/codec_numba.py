@@ -1,8 +1,8 @@
 """numba kernels for 4-bit quantization, bitwise equal to the torch functions in `int4/codec.py`.
 
 Each kernel passes over memory once. It assembles a chunk in a buffer on the stack, which the
-compiler knows to overlap with nothing, so that all inner loops are vectorized. A message is given
-as its bytes: the scales of all chunks, then their codes.
+compiler knows to overlap with nothing, so that all inner loops are vectorized. The messages are
+given as one vector of bytes, and their chunks are numbered from the first message to the last.
 
 Importing this module compiles the kernels or loads them from the cache. numba checks dtypes and
 contiguity against the signatures, but no array bounds, so each kernel first checks the lengths.
@@ -18,7 +18,7 @@ from numba.core import cgutils
 from numba.extending import intrinsic
 
 from hpctrain.compress.int4 import levels
-from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES, A, B
+from hpctrain.compress.int4.levels import CHUNK, CHUNK_BYTES, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.kernel_cache import inlined, kernel
 
 _THRESHOLDS = tuple(map(np.float32, levels.THRESHOLDS))
@@ -28,7 +28,9 @@ _ZERO_CODE = np.float32(levels.ZERO_CODE)
 _A = np.float32(A)
 _B = np.float32(B)
 _VECTOR = float32[::1]
-_MESSAGE = uint8[::1]
+_BYTES = uint8[::1]
+_CUT = types.UniTuple(int64, 3)
+"""`Slices.width`, `Slices.n_longer`, and the number of chunks in a message."""
 
 
 @intrinsic
@@ -60,12 +62,12 @@ def _level_value(signed: Any, scale: Any) -> Any:
 
 
 @inlined
-def _add_decoded_chunk(x_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
-    """Decode one chunk of a message, and add it to `x_K`."""
-    at = uintp(SCALE_BYTES * chunk)
+def _add_decoded_chunk(x_K: Any, message: Any, chunk: Any) -> None:
+    """Decode one chunk of the messages, and add it to `x_K`."""
+    at = uintp(CHUNK_BYTES * chunk)
     # The scale's two bytes are the upper half of a little-endian float32.
     scale = np.int32(int32(message[at]) << 16 | int32(message[at + uintp(1)]) << 24).view(float32)
-    first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
+    first = at + uintp(SCALE_BYTES)
     for j in range(CODE_BYTES):
         code = message[first + uintp(j)]
         x_K[j] += _level_value(float32(uint8(code & 15)) - _ZERO_CODE, scale)
@@ -98,10 +100,10 @@ def _scale_bits(x_K: Any, sums_K: Any) -> Any:
 
 
 @inlined
-def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: Any) -> None:
+def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any) -> None:
     """Quantize `x_K` into one chunk of a message, and leave its rounding error in `x_K`."""
     bits = _scale_bits(x_K, levels_K)
-    at = uintp(SCALE_BYTES * chunk)
+    at = uintp(CHUNK_BYTES * chunk)
     message[at] = uint8((bits >> 16) & 255)
     message[at + uintp(1)] = uint8((bits >> 24) & 255)
     scale = np.int32(bits).view(float32)
@@ -113,7 +115,7 @@ def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: A
         signed = -size if x < 0 else size
         x_K[j] = x - _level_value(signed, scale)
         levels_K[j] = signed + _ZERO_CODE
-    first = uintp(SCALE_BYTES * n_chunks + CODE_BYTES * chunk)
+    first = at + uintp(SCALE_BYTES)
     for j in range(CODE_BYTES):
         # The factor 16 puts the code from the chunk's second half into the high 4 bits.
         message[first + uintp(j)] = uint8(
@@ -121,64 +123,88 @@ def _encode_chunk(x_K: Any, levels_K: Any, message: Any, chunk: Any, n_chunks: A
         )
 
 
-@kernel(void(_VECTOR, _VECTOR, float32, uint8[:, ::1], _VECTOR, _MESSAGE, int64, int64))
+@inlined
+def _locate_chunk(n: Any, cut: Any, part: Any, chunk: Any) -> Any:
+    """Return the first element and the length of a slice's chunk, which are inside the vector."""
+    width, n_longer, _ = cut
+    first = max(part * width + min(part, n_longer) + chunk * CHUNK, 0)
+    stop = min((part + 1) * width + min(part + 1, n_longer), n)
+    return uintp(first), uintp(min(max(stop - first, 0), CHUNK))
+
+
+@inlined
+def _count_summands(cut: Any, n_rows: Any, n_bytes: Any, start: Any, stop: Any) -> Any:
+    """Return the number of messages for each of `n_rows` slices, after checking the lengths."""
+    width, n_longer, n_chunks = cut
+    has_room = 0 < width + min(n_longer, 1) <= n_chunks * CHUNK
+    if not (has_room and 0 <= start < stop <= n_rows * n_chunks):
+        raise ValueError(_MISMATCH)
+    if n_bytes % (n_rows * n_chunks * CHUNK_BYTES):
+        raise ValueError(_MISMATCH)
+    return n_bytes // (n_rows * n_chunks * CHUNK_BYTES)
+
+
+@kernel(void(_VECTOR, _VECTOR, float32, _VECTOR, _CUT, int64[::1], _BYTES, _BYTES, int64, int64))
 def encode_sum(
     x_N: Any,
     y_N: Any,
     factor: Any,
-    received_MB: Any,
     error_N: Any,
-    message: Any,
+    cut: Any,
+    parts_L: Any,
+    received: Any,
+    messages: Any,
     start: Any,
     stop: Any,
 ) -> None:
-    """Quantize x + factor * y + the received messages, in the chunks [start, stop).
+    """Quantize x + factor * y + the received messages, into the chunks [start, stop).
 
-    `y_N` may be empty, and so may `received_MB`. `error_N` gets the rounding error, and may be
-    `x_N` itself.
+    `y_N` may be empty, and so may `received`. `error_N` gets the rounding error, and may be `x_N`
+    itself.
     """
     n = len(x_N)
-    n_chunks = (n + CHUNK - 1) // CHUNK
+    n_chunks = cut[2]
+    n_summands = _count_summands(cut, len(parts_L), len(received), start, stop)
     vectors_fit = len(error_N) == n and (len(y_N) == n or len(y_N) == 0)
-    messages_fit = received_MB.shape[1] == len(message) == n_chunks * (SCALE_BYTES + CODE_BYTES)
-    if not (vectors_fit and messages_fit and 0 <= start <= stop <= n_chunks):
+    if not vectors_fit or len(messages) != len(parts_L) * n_chunks * CHUNK_BYTES:
         raise ValueError(_MISMATCH)
     sum_K = carray(_chunk_on_stack(), CHUNK)
     scratch_K = carray(_chunk_on_stack(), CHUNK)
-    for chunk in range(start, stop):
-        first = uintp(chunk * CHUNK)
-        length = uintp(min(CHUNK, n - chunk * CHUNK))
+    for index in range(start, stop):
+        row, chunk = divmod(index, n_chunks)
+        first, length = _locate_chunk(n, cut, parts_L[row], chunk)
         if len(y_N):
             for j in range(length):
                 sum_K[j] = _multiply_add(y_N[first + j], factor, x_N[first + j])
         else:
             for j in range(length):
                 sum_K[j] = x_N[first + j]
-        for source in range(len(received_MB)):
-            _add_decoded_chunk(sum_K, received_MB[source], chunk, n_chunks)
+        for source in range(row * n_summands, (row + 1) * n_summands):
+            _add_decoded_chunk(sum_K, received, source * n_chunks + chunk)
         for j in range(length, uintp(CHUNK)):
             sum_K[j] = 0
-        _encode_chunk(sum_K, scratch_K, message, chunk, n_chunks)
+        _encode_chunk(sum_K, scratch_K, messages, index)
         for j in range(length):
             error_N[first + j] = sum_K[j]
 
 
-@kernel(void(_MESSAGE, _VECTOR, boolean, int64, int64))
-def decode_and_add(message: Any, out_N: Any, overwrite: Any, start: Any, stop: Any) -> None:
-    """Decode the chunks [start, stop) of a message, and add them to `out_N` or overwrite it."""
-    n = len(out_N)
-    n_chunks = (n + CHUNK - 1) // CHUNK
-    if len(message) != n_chunks * (SCALE_BYTES + CODE_BYTES) or not 0 <= start <= stop <= n_chunks:
-        raise ValueError(_MISMATCH)
+@kernel(void(_BYTES, _CUT, int64, _VECTOR, boolean, int64, int64))
+def decode(
+    messages: Any, cut: Any, n_slices: Any, out_N: Any, adds: Any, start: Any, stop: Any
+) -> None:
+    """Decode the slices' chunks [start, stop), and add them to `out_N` or overwrite it."""
+    n_chunks = cut[2]
+    n_summands = _count_summands(cut, n_slices, len(messages), start, stop)
     sum_K = carray(_chunk_on_stack(), CHUNK)
-    for chunk in range(start, stop):
-        first = uintp(chunk * CHUNK)
-        length = uintp(min(CHUNK, n - chunk * CHUNK))
+    for index in range(start, stop):
+        row, chunk = divmod(index, n_chunks)
+        first, length = _locate_chunk(len(out_N), cut, row, chunk)
         for j in range(CHUNK):
             sum_K[j] = 0
-        if not overwrite:
+        if adds:
             for j in range(length):
                 sum_K[j] = out_N[first + j]
-        _add_decoded_chunk(sum_K, message, chunk, n_chunks)
+        for source in range(row * n_summands, (row + 1) * n_summands):
+            _add_decoded_chunk(sum_K, messages, source * n_chunks + chunk)
         for j in range(length):
             out_N[first + j] = sum_K[j]

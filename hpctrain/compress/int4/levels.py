@@ -12,6 +12,7 @@ CHUNK = 256
 SCALE_BYTES = 2
 CODE_BYTES = CHUNK // 2
 """Bytes that the codes of one chunk take."""
+CHUNK_BYTES = SCALE_BYTES + CODE_BYTES
 ZERO_CODE = 7
 """The code of zero, which is also the number of levels on each side of zero."""
 A = 0.22

@@ -153,7 +153,8 @@ class CheckpointedModel:
         if self._reducer:
             prefix = "" if self.is_attached else "DDP with "
             names.insert(0, prefix + self._reducer.algorithm)
-        return ", ".join(names) or "the script's own"
+        failures = self.synchronizer.rules.kernel_failures if self.synchronizer else []
+        return "; ".join([", ".join(names) or "the script's own", *failures])
 
     @property
     def may_recover(self) -> bool:

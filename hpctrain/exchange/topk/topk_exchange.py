@@ -11,7 +11,7 @@ The first three form a task, `_sum_buckets`. It starts during the backward pass,
 needs the whole gradient, and `finish` waits for it. The buckets that start after the backward pass
 share one task and its messages (`BucketBundles`). `apply` runs the last stage.
 
-With Adam on many nodes, `NodeDefaults` chooses the density and the formats, and `DenseStart` takes
+With Adam on many nodes, `NodeDefaults` chooses the density and the formats, and a dense start takes
 the place of the stages 2 and 3 in the first steps. After them, `LowRankPart` takes its part out of
 each gradient before stage 1, and the part's sum is added after stage 4.
 
@@ -26,12 +26,15 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
 from itertools import chain
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
 import torch
 
+from hpctrain.compress.int4.codec import Codec
+from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.compress.topk.accumulator_terms import BorrowedGradient
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.compress.topk.factored_matrix import FactoredMatrix
@@ -48,7 +51,7 @@ from hpctrain.exchange.topk.adam_rule import as_matrix_shape
 from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.convergence_monitor import exchange_and_measure_error
 from hpctrain.exchange.topk.cpu_shards import CpuShards
-from hpctrain.exchange.topk.dense_start import DenseStart
+from hpctrain.exchange.topk.dense_start import allreduce_in_4_bits
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
 from hpctrain.exchange.topk.gpu_shards import GpuShards
 from hpctrain.exchange.topk.gradient_route import choose_route
@@ -67,6 +70,7 @@ from hpctrain.optimizer import AdamW
 from hpctrain.state import Counter, State
 from hpctrain.transport.bundled_transfers import run_together
 from hpctrain.transport.pinned_memory import AsyncHostCopy
+from hpctrain.transport.routes import Route, plan_flat_route, plan_leader_route
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
@@ -158,7 +162,9 @@ class TopkExchange(Exchange):
         self._adam = AdamBookkeeping(flat, context.comm)
         self._defaults = context.node_defaults or NodeDefaults(shapes=flat.shapes)
         self._job_senders = self._senders.count_in_largest_replica(context.scopes, config.scope)
-        self._dense_start: DenseStart | None = None
+        self._int4: Codec | None = None
+        if self.selects and not context.on_host:
+            self._int4 = choose_int4_codec(self._comm, flat.device, flat.n_params)
         self._low_rank: LowRankPart | None = None
         self.low_rank_parts: dict[int, FactoredMatrix] = {}
         """The last step's parts that the optimizer must add to a sparse `summed_gradient`."""
@@ -640,15 +646,28 @@ class TopkExchange(Exchange):
             header = CombinedHeader(finite=math.isfinite(total.wait_and_get_tensor()))
             shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
 
+    @cached_property
+    def _flat_owner_route(self) -> Route:
+        """The dense start's hops without leaders. Buckets share messages only on the same hops."""
+        return plan_flat_route(self._senders.phase_comms, gathers=False)
+
     def _all_reduce_quantized(self, bucket: int, own: OwnShard) -> BucketTask:
         """Sum this rank's whole shard of a bucket over the senders in 4 bits. Collective."""
-        if self._dense_start is None:  # a run that resumes after its start loads no codec
-            arguments = self._senders, self._routing.leaders, self._flat.grads_P
-            self._dense_start = DenseStart(*arguments, self._config.kernel)
+        if self._int4 is None:  # on CPUs, a run that resumes after its start loads no codec
+            flat = self._flat
+            self._int4 = choose_int4_codec(
+                self._comm, flat.device, flat.n_params, self._config.kernel
+            )
+        leaders = self._routing.leaders
+        if leaders and leaders.routes:
+            route = plan_leader_route(leaders.routes, gathers=False)
+        else:
+            route = self._flat_owner_route
         if self.route.source == "autograd" and (gradients := self._flat.autograd_gradients):
             gradients.occupies_vector = True  # the sum is decoded there
         acc_N = own.feedback.device_accumulator()
-        finite = yield from self._dense_start.allreduce(acc_N, self._shards.dense_sum(own.shard))
+        sum_N = self._shards.dense_sum(own.shard)
+        finite = yield from allreduce_in_4_bits(route, self._int4, acc_N, sum_N)
         header = CombinedHeader(finite, residual_sq=math.nan)  # no message carries the norms
         self._shards.write_shard_stats(bucket, header, _XI_NOT_MEASURED)
 

@@ -1,1 +1,1 @@
-"""Gradient exchanges for research, density tuning and Triton kernels."""
+"""Gradient exchanges for research, and density tuning."""

@@ -9,20 +9,22 @@ import threading
 from pathlib import Path
 
 import pytest
+import torch
 
-from hpctrain.compress.int4.device_codec import Int4DeviceCodec
+from hpctrain.compress import triton_launch
+from hpctrain.compress.int4 import fused
+from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.exchange import Dense
-from hpctrain.research.exchange import fused_codec as int4_fused
+from hpctrain.sync import DiLoCo
 from hpctrain.transport.threads import run_threads
 from tests.conftest import ROOT
-from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu import GPU, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
-from tests.support.int4_training import CPU, train
+from tests.support.int4_training import CPU, train, train_with
 
 SIGNATURES = {
-    "encode": "*fp32 *fp32 fp32 i32 *fp32 *u8 i32 constexpr",
-    "encode_sum": "*u8 i32 i32 *fp32 *fp32 *u8 i32 constexpr",
-    "decode": "*u8 *fp32 i32 i32 constexpr",
+    "encode": "*fp32 *fp32 *fp32 i32 fp32 i64 *i64 *u8 i32 *u8 i64 i64 i32 i32 constexpr",
+    "decode": "*u8 i32 *fp32 i32 i64 i64 i32 i32 constexpr",
 }
 
 
@@ -36,7 +38,6 @@ def test_the_triton_kernels_pass_their_tests_in_the_interpreter():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.ci_cases("sm_80")
 @pytest.mark.frameworks("triton")
 @pytest.mark.parametrize(
     "target",
@@ -47,60 +48,95 @@ def test_the_kernels_compile(target, tmp_path, monkeypatch):
     import triton
     from triton.backends.compiler import GPUTarget
 
-    from hpctrain.research.exchange import codec_triton as int4_triton
+    from hpctrain.compress.int4 import codec_triton as int4_triton
 
     monkeypatch.setenv("TRITON_CACHE_DIR", str(tmp_path))
     for name, types in SIGNATURES.items():
         kernel = getattr(int4_triton, name)
         signature = dict(zip(kernel.arg_names, types.split(), strict=True))
-        constants = {"ROWS": int4_fused.CHUNKS_PER_PROGRAM}
+        constants = {"ROWS": fused.TRITON_CONSTANTS["ROWS"]}
+        options = {"num_warps": fused.TRITON_CONSTANTS["num_warps"], "enable_fp_fusion": False}
         source = triton.compiler.ASTSource(kernel, signature, constants)
-        compiled = triton.compile(source, GPUTarget(*target), int4_fused.COMPILER_OPTIONS)
+        compiled = triton.compile(source, GPUTarget(*target), options)
         assert compiled.kernel.startswith(b"\x7fELF")
         assert "fma." not in compiled.asm.get("ptx", "")
 
 
+@pytest.mark.frameworks("triton")
 @pytest.mark.parametrize("name", SIGNATURES)
-def test_the_check_names_a_kernel_with_one_wrong_value(name, monkeypatch):
-    codec = Int4DeviceCodec(CPU)
-    monkeypatch.setattr(int4_fused, "FusedInt4Codec", lambda: codec)
-    assert int4_fused.find_kernel_problem(CPU) == ""
+def test_no_size_or_alignment_compiles_a_kernel_again(name):
+    from triton.backends.compiler import GPUTarget
+    from triton.compiler import make_backend
+    from triton.runtime.jit import create_function_from_signature
+
+    from hpctrain.compress.int4 import codec_triton
+
+    kernel = getattr(codec_triton, name)
+    backend = make_backend(GPUTarget("cuda", 90, 32))
+    bind = create_function_from_signature(kernel.signature, kernel.params, backend)
+    variants = set()
+    for offset, small, large in [(0, 0, 16), (1, 1, 1), (3, 16, 2**33 + 1)]:
+        values = {"i32": small, "i64": large, "fp32": float(small)}
+        types = SIGNATURES[name].split()[:-1]
+        arguments = [values.get(kind, torch.zeros(8)[offset:]) for kind in types]
+        variants.add(str(bind(*arguments, ROWS=4)[1]))
+    assert len(variants) == 1
+
+
+@pytest.mark.parametrize(("name", "output"), [("encode", 0), ("decode", 2)])
+def test_the_check_names_a_kernel_with_one_wrong_value(name, output, monkeypatch):
+    codec = Int4Codec()
+    monkeypatch.setattr(fused, "TritonInt4Codec", lambda _: codec)
+    assert fused.compare_kernels(CPU) == ""
     method = getattr(codec, name)
 
-    def wrong(*arguments):
-        result = method(*arguments)
-        arguments[-1].view(-1)[-1] += 1.0
-        return result
+    def wrong(*arguments, **keys):
+        method(*arguments, **keys)
+        arguments[output][-1] += 1.0
 
     setattr(codec, name, wrong)
-    assert f"of {name} differs" in int4_fused.find_kernel_problem(CPU)
+    assert f"of {name} differs" in fused.compare_kernels(CPU)
 
 
 def test_a_failure_on_one_rank_makes_all_use_torch(monkeypatch, capsys):
     local = threading.local()
-    monkeypatch.setattr(int4_fused, "find_kernel_problem", lambda _: local.problem)
+    monkeypatch.setattr(fused, "compare_kernels", lambda _: local.problem)
 
     def rank_program(comm):
         local.problem = "no ptxas" if comm.rank == 2 else ""
-        return int4_fused.choose_fused_or_torch(comm, CPU).kernel
+        return fused.choose_int4_codec(comm, GPU, 1000).kernel
 
-    assert run_threads(3, rank_program, node_of=[0, 0, 1]) == ["torch"] * 3
+    with one_gpu(monkeypatch, interprets=True):
+        assert run_threads(3, rank_program, node_of=[0, 0, 1]) == ["torch"] * 3
     assert capsys.readouterr().err.count("1 of 3 ranks, first on node1 (no ptxas)") == 1
 
 
 @pytest.mark.slow
-def test_a_run_without_triton_says_so_and_trains(monkeypatch, capsys):
+@pytest.mark.parametrize(
+    "method",
+    [
+        Dense(wire_dtype="int4"),
+        Dense(wire_dtype="int4", gpu_kernel="triton"),
+        DiLoCo(every=1, wire_dtype="int4"),
+    ],
+    ids=["auto", "triton", "sync"],
+)
+def test_a_run_without_triton_says_so_and_trains(method, monkeypatch, capsys):
+    with_nccl(monkeypatch)
     with one_gpu(monkeypatch):
-        with_nccl(monkeypatch)
-        expected = train("torch")
-        monkeypatch.delitem(sys.modules, "hpctrain.research.exchange.codec_triton", raising=False)
-        monkeypatch.setitem(sys.modules, "triton", None)
-        assert train("triton") == expected
+        (expected, _), _ = train_with(method)
+    monkeypatch.delitem(sys.modules, "hpctrain.compress.int4.codec_triton", raising=False)
+    monkeypatch.setitem(sys.modules, "triton", None)
+    triton_launch._find_kernel.cache_clear()
+    with one_gpu(monkeypatch, interprets=True):
+        (found, summary), _ = train_with(method)
+    assert found == expected
+    assert "the Triton kernels failed on 2 of 2 ranks" in summary
     assert capsys.readouterr().err.count("ModuleNotFoundError") == 1
 
 
 def test_a_run_on_cpus_says_that_it_uses_no_triton(capsys):
-    assert train("triton", "cpu") == train("torch", "cpu")
+    assert train("triton", "cpu") == train("auto", "cpu") == train("torch", "cpu")
     assert capsys.readouterr().err.count("is not used, because it needs NCCL") == 1
 
 

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import hpctrain
-from hpctrain.compress.int4.codec import make_int4_codec
+from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.compress.kernel_cache import kernel
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense, Topk
@@ -82,7 +82,7 @@ def test_numba_is_a_requirement():
 
 def test_small_models_are_quantized_by_the_kernel_too():
     """The fallback would add 5 ms to each step of this model."""
-    assert make_int4_codec(100_000).kernel == "numba"
+    assert choose_int4_codec(None, torch.device("cpu"), 100_000).kernel == "numba"
 
 
 @pytest.mark.slow

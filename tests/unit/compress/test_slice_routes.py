@@ -14,14 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from hpctrain.builders.exchange import build_exchange
-from hpctrain.compress.int4 import allreduce_gpu as quantised_allreduce_gpu
-from hpctrain.compress.int4.allreduce import quantized_allreduce
+from hpctrain.compress.int4.allreduce import QuantizedAllreduce
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.params.flat import FlatModel
 from hpctrain.state import shard_bounds
 from hpctrain.transport.dense_reducer import make_dense_reducer
+from hpctrain.transport.multi_leader.slice_routers import GpuRouter, HostRouter
 from hpctrain.transport.multi_leader.slice_routes import plan_hops
 from hpctrain.transport.tensor_collectives import NcclCollectives
 from hpctrain.transport.threads import run_threads
@@ -83,7 +83,8 @@ def test_a_round_with_groups_equals_the_formula():
 
     def program(comm):
         x_N = torch.from_numpy(x_MN[comm.rank].copy())
-        quantized_allreduce(comm, Int4Codec(), x_N, plan_hops(5, comm.rank, [group_of]))
+        router = HostRouter(comm, plan_hops(5, comm.rank, [group_of]))
+        QuantizedAllreduce(router, Int4Codec()).allreduce(x_N)
         return x_N.numpy()
 
     for result in run_threads(5, program):
@@ -94,24 +95,24 @@ def test_a_round_with_groups_equals_the_formula():
 @pytest.mark.parametrize(
     ("n", "levels"),
     [(3, []), (2562, [[0, 1, 0, 1, 1]]), (1400, [[0, 1, 0, 2, 2], [0, 1, 0, 0, 0]])],
-    ids=["empty slices", "two blocks", "nodes and groups"],
+    ids=["empty slices", "several blocks", "nodes and groups"],
 )
 def test_a_round_over_nccl_equals_the_hosts_and_never_waits(n, levels, monkeypatch):
     def program(comm):
         hops = plan_hops(5, comm.rank, levels)
         assert len(hops) == len(levels) + 1
         links = NcclCollectives(comm, GPU)
-        int4 = quantised_allreduce_gpu.GpuQuantizedCollectives(links, hops, GPU)
+        router = GpuRouter(hops, comm.rank, 5, links.exchange_rows, GPU)
+        int4 = QuantizedAllreduce(router, Int4Codec(GPU, block_chunks=5))
         expected_N = torch.randn(n, generator=torch.Generator().manual_seed(comm.rank))
         x_N = expected_N.to(GPU)
         waits = gpu.waits_here
         int4.allreduce(x_N)
         assert gpu.waits_here == waits
-        quantized_allreduce(comm, Int4Codec(), expected_N, hops)
+        QuantizedAllreduce(HostRouter(comm, hops), Int4Codec()).allreduce(expected_N)
         torch.testing.assert_close(x_N.cpu(), expected_N)
         return x_N.cpu().numpy().tobytes()
 
-    monkeypatch.setattr(quantised_allreduce_gpu, "_BLOCK_CHUNKS", 10)
     with_nccl(monkeypatch)
     with one_gpu(monkeypatch) as gpu:
         assert len(set(run_threads(5, program))) == 1

@@ -20,19 +20,18 @@ from contract.rig import (
 from contract.topk import TINY
 
 from hpctrain.builders.exchange import build_exchange
+from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
-from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
-from hpctrain.exchange.topk.dense_start import DenseStart
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
-from hpctrain.transport.bundled_transfers import run_together
 from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.int4_training import run_dense_start
 
 pytestmark = pytest.mark.slow
 
@@ -234,18 +233,10 @@ def test_numba_numpy_and_the_gpu_give_the_same_results(keys, node_of, groups, mo
 def test_a_gpu_rounds_a_shard_of_any_length_in_blocks_as_a_cpu_does(length, monkeypatch):
     """The model is so large that a block has two of the longest slice's seven chunks."""
 
-    def program(comm, device):
-        senders = Senders(comm, by_node=False)
-        start = DenseStart(senders, None, torch.zeros(90_000).to(device), "numpy")
-        acc_N = torch.randn(length, generator=torch.Generator().manual_seed(comm.rank)).to(device)
-        sum_N = torch.full_like(acc_N, torch.nan)
-        for handle in run_together([start.allreduce(acc_N, sum_N)], tag=0):
-            handle.wait()
-        return sum_N.cpu(), acc_N.cpu()
-
-    expected = on_nodes([0, 1, 2], program, "cpu")
+    make_codec = partial(choose_int4_codec, n=90_000, kernel="numpy")
+    expected = run_dense_start(length, "cpu", make_codec)
     with one_gpu(monkeypatch):
-        found = on_nodes([0, 1, 2], program, "cuda")
+        found = run_dense_start(length, "cuda", make_codec)
     torch.testing.assert_close(found, expected)
 
 

@@ -98,7 +98,7 @@ def test_each_matrix_is_orthogonalized_once_as_the_formula_says(
     replica_of, node_of, groups, monkeypatch
 ):
     shapes, real = [], orthogonal.orthogonalize
-    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+    monkeypatch.setattr("hpctrain.sync.average.choose_int4_codec", lambda *_, **__: Lossless())
     monkeypatch.setattr(orthogonal, "orthogonalize", lambda m: shapes.append(m.shape) or real(m))
     results = run_threads(
         len(node_of),

@@ -135,7 +135,7 @@ def reference(replicas, beta, until):
     ids=["plain SGD", "Adam", "momentum, as in SGD and Muon"],
 )
 def test_the_rule_equals_its_formulas(replica_of, settings, beta, monkeypatch):
-    monkeypatch.setattr("hpctrain.sync.average.make_int4_codec", lambda n: Lossless())
+    monkeypatch.setattr("hpctrain.sync.average.choose_int4_codec", lambda *_, **__: Lossless())
     expected, rounds = reference(max(replica_of) + 1, beta, until=65)
     assert rounds[max(rounds)]["drift"] > 0.2
     replicas = run_threads(

@@ -1,11 +1,10 @@
-"""Triton kernels for the 4-bit format of `int4/codec.py`; `fused_codec.py` launches them.
+"""Triton kernels for the 4-bit format of `codec.py`; `fused.py` launches them.
 
-Program (i, p) handles `ROWS` chunks of slice p, from chunk i * ROWS on. Every slice has `n_chunks`
-chunks. Values are added in the order of the CPU codec.
-
-The kernels are not specialized on sizes or on the alignment of a bucket. Each is therefore compiled
-once, and the code that is checked at startup is the code that trains.
+Program (i, row) handles `ROWS` chunks of one slice, from chunk i * ROWS on. Every message has
+`n_chunks` chunks. Values are added in the order of the CPU's kernels.
 """
+
+import inspect
 
 import triton
 import triton.language as tl
@@ -16,26 +15,34 @@ CHUNK = tl.constexpr(levels.CHUNK)
 HALVINGS = tl.constexpr(levels.CHUNK.bit_length() - 1)
 SCALE_BYTES = tl.constexpr(levels.SCALE_BYTES)
 CODE_BYTES = tl.constexpr(levels.CODE_BYTES)
+CHUNK_BYTES = tl.constexpr(levels.CHUNK_BYTES)
 ZERO_CODE = tl.constexpr(levels.ZERO_CODE)
 A = tl.constexpr(levels.A)
 B = tl.constexpr(levels.B)
 MIN_SCALE_RATIO = tl.constexpr(levels.MIN_SCALE_RATIO)
 
 
+def _unspecialized(function):
+    """Make a kernel that is compiled once, for all values and alignments of its arguments."""
+    names = [name for name in inspect.signature(function).parameters if name != "ROWS"]
+    return triton.jit(function, do_not_specialize=names)
+
+
 @triton.jit
-def _locate_tile(n_chunks, ROWS: tl.constexpr):
-    """Return this program's (ROWS, 1) chunks in its slice, and their (ROWS, CHUNK) elements."""
+def _locate_tile(part, n, width, n_longer, ROWS: tl.constexpr):
+    """Return this program's (ROWS, 1) chunks, their (ROWS, CHUNK) elements, and which exist."""
     chunks = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)[:, None]
-    first = tl.program_id(1).to(tl.int64) * n_chunks
-    return chunks, (first + chunks) * CHUNK + tl.arange(0, CHUNK)[None, :]
+    start = part * width + tl.minimum(part, n_longer)
+    stop = tl.minimum((part + 1) * width + tl.minimum(part + 1, n_longer), n)
+    elements = start + chunks * CHUNK + tl.arange(0, CHUNK)[None, :]
+    return chunks, elements, elements < stop
 
 
 @triton.jit
 def _locate_in_message(messages, row, chunks, n_chunks):
     """Return pointers to the scale and to the first code of some chunks of message `row`."""
-    message = messages + n_chunks.to(tl.int64) * row * (SCALE_BYTES + CODE_BYTES)
-    scales = message.to(tl.pointer_type(tl.int16)) + chunks
-    return scales, message + n_chunks * SCALE_BYTES + chunks * CODE_BYTES
+    first_bytes = messages + (row * n_chunks + chunks) * CHUNK_BYTES
+    return first_bytes.to(tl.pointer_type(tl.int16)), first_bytes + SCALE_BYTES
 
 
 @triton.jit
@@ -84,33 +91,59 @@ def _write_message(x, messages, row, chunks, n_chunks, ROWS: tl.constexpr):
     return x - _value_of(signed, scale)
 
 
-@triton.jit(do_not_specialize=["gradient", "own", "n_chunks"])
-def encode(residual, gradient, factor, own, error, messages, n_chunks, ROWS: tl.constexpr):
-    """Quantize the gradient with its residual, as `DeviceCodec.encode` describes."""
-    chunks, elements = _locate_tile(n_chunks, ROWS)
-    exists = chunks < n_chunks
-    row = tl.program_id(1)
-    x = tl.load(gradient + elements, exists, 0.0) * factor
-    x += tl.load(residual + elements, exists, 0.0)
-    rounding_error = _write_message(x, messages, row, chunks, n_chunks, ROWS)
-    tl.store(error + elements, tl.where(row == own, x, rounding_error), exists)
+@triton.jit
+def _add_messages(x, messages, row, n_summands, chunks, n_chunks):
+    """Return `x` plus the values of the `n_summands` messages that belong to `row`."""
+    source = row * n_summands
+    while source < (row + 1) * n_summands:
+        x += _read_message(messages, source, chunks, n_chunks)
+        source += 1
+    return x
 
 
-@triton.jit(do_not_specialize=["n_received", "own", "n_chunks"])
-def encode_sum(received, n_received, own, unrounded, error, message, n_chunks, ROWS: tl.constexpr):
-    """Decode, sum and quantize again, as `DeviceCodec.encode_sum` describes."""
-    chunks, elements = _locate_tile(n_chunks, ROWS)
-    exists = chunks < n_chunks
-    x = tl.load(unrounded + elements, exists, 0.0)
-    for row in range(n_received):
-        if row != own:
-            x += _read_message(received, row, chunks, n_chunks)
-    tl.store(error + elements, _write_message(x, message, 0, chunks, n_chunks, ROWS), exists)
+@_unspecialized
+def encode(
+    residual,
+    gradient,
+    error,
+    has_gradient,
+    factor,
+    first: tl.int64,
+    parts,
+    received,
+    n_summands,
+    messages,
+    n: tl.int64,
+    width: tl.int64,
+    n_longer,
+    n_chunks,
+    ROWS: tl.constexpr,
+):
+    """Do what `Codec.encode` describes. The three vectors are given from element `first` on."""
+    row = tl.program_id(1).to(tl.int64)
+    chunks, elements, exists = _locate_tile(tl.load(parts + row), n, width, n_longer, ROWS)
+    elements -= first
+    x = tl.load(residual + elements, exists, 0.0)
+    if has_gradient != 0:
+        x += tl.load(gradient + elements, exists, 0.0) * factor
+    x = _add_messages(x, received, row, n_summands, chunks, n_chunks)
+    tl.store(error + elements, _write_message(x, messages, row, chunks, n_chunks, ROWS), exists)
 
 
-@triton.jit(do_not_specialize=["out", "length", "n_chunks"])
-def decode(messages, out, length, n_chunks, ROWS: tl.constexpr):
-    """Write the first `length` values of the messages to `out`."""
-    chunks, elements = _locate_tile(n_chunks, ROWS)
-    values = _read_message(messages, tl.program_id(1), chunks, n_chunks)
-    tl.store(out + elements, values, (chunks < n_chunks) & (elements < length))
+@_unspecialized
+def decode(
+    messages,
+    n_summands,
+    out,
+    adds,
+    n: tl.int64,
+    width: tl.int64,
+    n_longer,
+    n_chunks,
+    ROWS: tl.constexpr,
+):
+    """Do what `Codec.decode` describes."""
+    row = tl.program_id(1).to(tl.int64)
+    chunks, elements, exists = _locate_tile(row, n, width, n_longer, ROWS)
+    x = tl.load(out + elements, exists & (adds != 0), 0.0)
+    tl.store(out + elements, _add_messages(x, messages, row, n_summands, chunks, n_chunks), exists)
