@@ -27,11 +27,10 @@ from benchmarks.gpu.bench import GpuBenchmark, Tree
 from benchmarks.gpu.models import VOCABULARY, write_images
 from hpctrain.builders.data import load_datasets
 from hpctrain.builders.models import build_module
-from hpctrain.compress.int4.codec import Feedback, Int4Codec
-from hpctrain.compress.int4.fused import TritonInt4Codec, compare_kernels
-from hpctrain.compress.int4.slices import Slices
+from hpctrain.compress.int4.device_codec import DeviceCodec, Int4DeviceCodec
 from hpctrain.compress.topk.select_gpu import select_topk_row
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.research.exchange.fused_codec import FusedInt4Codec, find_kernel_problem
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport import mpi
@@ -71,19 +70,16 @@ def benchmark_topk_selection(bench: GpuBenchmark) -> None:
 def benchmark_int4_kernels(bench: GpuBenchmark) -> None:
     """Check the Triton kernels, and time the three stages of the 4-bit codec with and without."""
     device = torch.device(bench.device)
-    codecs = [Int4Codec(device, block_chunks=1 << 16)]
+    codecs: list[DeviceCodec] = [Int4DeviceCodec(device)]
     if not bench.tiny:
-        if problem := compare_kernels(device):
+        if problem := find_kernel_problem(device):
             raise RuntimeError(problem)
-        codecs.append(TritonInt4Codec(device))
-    residual, gradient, error = torch.randn(3, 1 << (14 if bench.tiny else 24), device=device)
-    feedback = Feedback(residual, gradient, 1.0)
-    slices = Slices.of_equal_length(len(error), 4)
+        codecs.append(FusedInt4Codec())
+    residual, gradient, error = torch.randn(3, 4, 1 << (12 if bench.tiny else 22), device=device)
     for codec in codecs:
-        messages = error.new_empty(4, codec.message_bytes(slices.longest), dtype=torch.uint8)
-        encode = partial(codec.encode, error, slices, range(4), messages[:0], messages, feedback)
-        encode_sum = partial(codec.encode, error, slices, [0], messages[1:], messages[:1])
-        decode = partial(codec.decode, messages, slices, error)
+        encode = partial(codec.encode, residual, gradient, 1.0, 0, error)
+        encode_sum = partial(codec.encode_sum, encode(), 0, error[0])
+        decode = partial(codec.decode, encode(), error.view(-1))
         ms = [median_ms(bench, stage) for stage in (encode, encode_sum, decode)]
         share = 3e-6 * error.nbytes / ms[0] / bench.results[COPY]
         text = f"encode {ms[0]:.2f} ms, {share:.0%} of the copy's rate; "

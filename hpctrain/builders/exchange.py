@@ -86,11 +86,16 @@ def _build_dense(config: Dense, context: ExchangeContext) -> Exchange:
 def _build_topk(config: Topk | Auto, context: ExchangeContext) -> Exchange:
     from hpctrain.exchange.topk.topk_exchange import TopkExchange
 
-    if config.tune is None:
-        return TopkExchange(config, context)
-    from hpctrain.research.exchange.density_tuner import build_density_tuner
+    build_tuner = None
+    if config.tune:
+        from hpctrain.research.exchange.density_tuner import build_density_tuner
 
-    return TopkExchange(config, context, build_density_tuner)
+        build_tuner = build_density_tuner
+    if config.algorithm != "exclusive":
+        return TopkExchange(config, context, build_tuner)
+    from hpctrain.research.exchange.exclusive_topk import ExclusivePartitions
+
+    return TopkExchange(config, context, build_tuner, ExclusivePartitions)
 
 
 def build_exchange_and_optimizer(

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
-Vector = TypeVar("Vector", np.ndarray, Tensor)
+
+def allocate_zeros(n: int, device: torch.device) -> Tensor:
+    """Return (n,) float32 zeros. On a CPU, they take neither time nor memory until written."""
+    if device.type == "cpu" and n:
+        return torch.from_numpy(np.zeros(n, np.float32))
+    return torch.zeros(n, dtype=torch.float32, device=device)
 
 
-class ResidualBuffers(Generic[Vector]):
+class ResidualBuffers:
     """Holds an error-feedback residual, the part of past gradients not yet sent.
 
     The residual can be rolled back to a snapshot without being copied.
@@ -19,17 +25,17 @@ class ResidualBuffers(Generic[Vector]):
     allocated when `roll_back_residual` has to go back more than one step.
     """
 
-    residual_N: Vector
+    residual_N: Tensor
     """The residual after the last committed step."""
     _residual_sq: Any
     """The residual's squared norm, in a form that the subclass chooses."""
-    _buffers: list[Vector]
+    _buffers: list[Tensor]
     """The alternating residual buffers; empty if there is no residual, or if it stays in place."""
-    _snapshot: tuple[Vector, Any] | None = None
+    _snapshot: tuple[Tensor, Any] | None = None
     """The residual and its squared norm that `roll_back_residual` restores."""
 
     @property
-    def snapshot_residual_N(self) -> Vector:
+    def snapshot_residual_N(self) -> Tensor:
         """The error-feedback residual at the last snapshot, or the current one if there is none.
 
         This is the value that a rollback would restore.
@@ -56,7 +62,7 @@ class ResidualBuffers(Generic[Vector]):
         """Drop the snapshot of the error-feedback residual; later steps can no longer be undone."""
         self._snapshot = None
 
-    def _unused_residual_buffer(self) -> Vector:
+    def _unused_residual_buffer(self) -> Tensor:
         """Return a buffer for the next error-feedback residual, allocating one if necessary.
 
         It holds neither the current residual nor the snapshot that is kept for a rollback.
@@ -65,5 +71,5 @@ class ResidualBuffers(Generic[Vector]):
         for buffer_N in self._buffers:
             if buffer_N is not self.residual_N and buffer_N is not snapshot_N:
                 return buffer_N
-        self._buffers.append(self.residual_N * 0)  # works for both arrays and tensors
+        self._buffers.append(allocate_zeros(len(self.residual_N), self.residual_N.device))
         return self._buffers[-1]

@@ -9,6 +9,9 @@ On a CPU, each compressed bucket adds 2 to 4 ms to the backward pass, whatever i
 quantized all-reduce therefore cuts a small gradient only into thirds. Top-k keeps its base size,
 since sending the messages of such a bucket also takes about 2 to 4 ms at 1 Gbit/s.
 
+On a GPU, each of top-k's buckets costs the host about a millisecond, whatever its size, and its
+messages are small. So top-k cuts every gradient into sixths there.
+
 Buckets determine the rounding of sums and the elements that top-k selects. A checkpoint therefore
 stores the inputs of this rule.
 """
@@ -33,6 +36,7 @@ _MIN_DENSE_BYTES = 2 * _MIB
 _MIN_GPU_BYTES = 8 * _MIB
 _MAX_BYTES = 256 * _MIB
 """Limits temporary memory, and the last bucket's transfer, which cannot overlap with backward."""
+_MAX_GPU_TOPK_BYTES = 1024 * _MIB
 _MIN_BYTES_PER_RANK = _MIB // 4
 _LINK_BYTES_PER_RANK = 2 * _MIB
 """The bytes that a TCP link can buffer. CPUs gain nothing from larger buckets."""
@@ -62,6 +66,10 @@ class BucketSizing:
         """Return the size limit of a bucket: `bucket_mib` if the user set it, else the default."""
         if bucket_mib is not None:
             return int(bucket_mib * _MIB)
+        for_ranks = self.ranks * _MIN_BYTES_PER_RANK
+        if method == "topk" and self.on_gpu:
+            smallest = max(_MIN_GPU_BYTES, min(for_ranks, _MAX_BYTES))
+            return min(max(smallest, gradient_P.nbytes // 6), _MAX_GPU_TOPK_BYTES)
         if method == "topk":
             base = 16 * _MIB
         elif self.on_gpu:
@@ -77,7 +85,6 @@ class BucketSizing:
             smallest = _MIN_DENSE_BYTES if method == "dense" else _MIN_BYTES
             if method != "dense":
                 for_small_model = base if method == "topk" else min(gradient_P.nbytes // 3, base)
-        for_ranks = self.ranks * _MIN_BYTES_PER_RANK
         return min(max(smallest, for_small_model, for_large_model, for_ranks), _MAX_BYTES)
 
     def may_differ_from(self, other: BucketSizing, gradient_P: Tensor) -> bool:

@@ -436,6 +436,10 @@ class TopkSettings(Scoped):
     "numba" is faster. "auto" uses numba for a model of 262,144 or more parameters, and warns if
     numba is unavailable. A single node selects nothing, and uses numba only from four times that.
     """
+    gpu_kernel: Literal["auto", "torch"] = "auto"
+    """The implementation of top-k on GPUs. "auto" uses fused Triton kernels, which are compared
+    with the far slower code of "torch" at startup. If they fail on any rank, all use that code.
+    """
     dense_below: int = Field(default=16384, ge=0)
     """Parameters with fewer elements than this, and 1-D parameters, are all-reduced densely."""
     bucket_mib: float | None = Field(default=None, gt=0.0)

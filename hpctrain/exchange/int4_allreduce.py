@@ -58,7 +58,7 @@ _NODE_GATHER_TAG = 1
 """Message tags within a node."""
 
 
-class QuantizationResidual(ResidualBuffers[Tensor]):
+class QuantizationResidual(ResidualBuffers):
     """Stores the rounding error of a quantized all-reduce, to add it to the next gradient.
 
     This is error feedback. The class also chooses each step's number of bits per element.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from hpctrain.transport.bundled_transfers import BundlingCommunicator
 from hpctrain.transport.communicator import Communicator, TrafficCounter
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 
@@ -60,6 +61,8 @@ class Senders:
         rank_in_sender = self.intra_comm.rank
         self.shard_id = rank_in_sender if rank_in_sender < self.n_shards else None
         self.phase_comms = [self.inter_comm.duplicate() for _ in range(N_PHASE_COMMS)]
+        self.bundling = [BundlingCommunicator(comm) for comm in self.phase_comms]
+        """The hops of each phase. Tasks share their messages if they use the same hop object."""
 
     def count_in_largest_replica(self, scopes: RankGroupResolver | None, scope: str) -> int:
         """Return the most senders that any replica has, which is equal on all of the job's ranks.

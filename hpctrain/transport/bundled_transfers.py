@@ -15,8 +15,11 @@ from typing import Protocol
 
 import numpy as np
 import torch
+from torch import Tensor
+from torch.nn.functional import pad
 
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.pinned_memory import download, upload
 
 
 class RowHop(Protocol):
@@ -32,15 +35,13 @@ class Transfer:
     Args:
         hop: The hop.
         rows_RB: The rows to send, of any dtype.
-        inbox: The contiguous array that receives the rows; by default a new one.
     """
 
     received: np.ndarray
 
-    def __init__(self, hop: RowHop, rows_RB: np.ndarray, inbox: np.ndarray | None = None) -> None:
+    def __init__(self, hop: RowHop, rows_RB: np.ndarray) -> None:
         self.hop = hop
         self.rows_RB = rows_RB
-        self.inbox = inbox
 
     def test(self) -> bool:
         return hasattr(self, "received")
@@ -97,12 +98,7 @@ def _deliver_rows(received_RB: np.ndarray, bundle: Sequence[Transfer]) -> None:
     for transfer in bundle:
         sent_RB = transfer.rows_RB
         stop = start + sent_RB.shape[1] * sent_RB.itemsize
-        own_RB = received_RB[:, start:stop]
-        if transfer.inbox is None:
-            transfer.received = np.ascontiguousarray(own_RB).view(sent_RB.dtype)
-        else:
-            transfer.inbox.view(np.uint8).reshape(own_RB.shape)[:] = own_RB
-            transfer.received = transfer.inbox
+        transfer.received = np.ascontiguousarray(received_RB[:, start:stop]).view(sent_RB.dtype)
         start = stop
 
 
@@ -123,15 +119,10 @@ class BundlingCommunicator:
     """Offers a communicator's all-gather and all-to-all to the tasks of `run_together`."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._size = comm.size
+        self.rank = comm.rank
+        self.size = comm.size
         self.allgather_hop = _CollectiveHop(comm, gathers=True)
         self.alltoall_hop = _CollectiveHop(comm, gathers=False)
-
-    def iallgather(self, send: np.ndarray, recv: np.ndarray) -> Transfer:
-        return Transfer(self.allgather_hop, send.reshape(1, -1), recv)
-
-    def ialltoall(self, send: np.ndarray, recv: np.ndarray) -> Transfer:
-        return Transfer(self.alltoall_hop, send.reshape(self._size, -1), recv)
 
 
 @dataclass(frozen=True)
@@ -143,24 +134,31 @@ class DenseRoute:
     stages: Sequence[tuple[RowHop, int | None]]
     """Each hop, with the number of sums that its rows form; None if they are passed on."""
 
-    def allreduce(
-        self, vector_N: np.ndarray, *, in_bfloat16: bool = False
-    ) -> Iterator[AsyncOpHandle]:
-        """Sum a vector in place, as a task of `run_together`. Collective.
+    def allreduce(self, vector_N: Tensor, *, in_bfloat16: bool = False) -> Iterator[AsyncOpHandle]:
+        """Sum a float32 vector in place, as a task of `run_together`. Collective.
 
-        With `in_bfloat16`, a float32 vector is rounded for each hop.
+        It is added on its own device. With `in_bfloat16`, it is rounded for each hop.
         """
         n = len(vector_N)
-        width = -(-n // self.n_slices)  # rounded up
-        rows_RB = np.zeros((self.n_slices, width), vector_N.dtype)
-        rows_RB.reshape(-1)[:n] = vector_N
+        if not n:  # a shard has this length on all senders
+            return
+        wire = torch.bfloat16 if in_bfloat16 else torch.float32
+        rows_RB = pad(vector_N, (0, -n % self.n_slices)).view(self.n_slices, -1)
+        received_RB = None
         for hop, n_sums in self.stages:
-            if in_bfloat16:
-                rows_RB = torch.from_numpy(rows_RB).bfloat16().view(torch.int16).numpy()
-            rows_RB = yield from send_rows(hop, rows_RB)
-            if in_bfloat16:
-                rows_RB = torch.from_numpy(rows_RB).view(torch.bfloat16).float().numpy()
+            if received_RB is None:
+                received_RB = yield from download(rows_RB.to(wire).view(torch.uint8))
+            received_RB = yield from send_rows(hop, received_RB)
             if n_sums:
-                with np.errstate(all="ignore"):  # the caller looks for inf and NaN in the result
-                    rows_RB = rows_RB.reshape(n_sums, len(rows_RB) // n_sums, width).sum(axis=1)
-        vector_N[:] = rows_RB.reshape(-1)[:n]
+                summands_RB = upload(received_RB, vector_N.device).view(wire).float()
+                rows_RB = portable_sum(summands_RB.unflatten(0, (n_sums, -1)), 1)
+                received_RB = None
+        if received_RB is not None:  # the last hop has only passed the sums on
+            rows_RB = upload(received_RB, vector_N.device).view(wire)
+        vector_N.copy_(rows_RB.view(-1)[:n])
+
+
+@np.errstate(all="ignore")  # callers look for inf and NaN in the result
+def portable_sum(values: Tensor, dim: int) -> Tensor:
+    """Sum over a dimension. The order of torch's sums would depend on a CPU's vector width."""
+    return torch.from_numpy(values.numpy().sum(dim)) if values.is_cpu else values.sum(dim)

@@ -1,9 +1,10 @@
-"""Pinned host buffers, and asynchronous copies from a GPU to the host."""
+"""Pinned host buffers, and asynchronous copies between a GPU and the host."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -57,3 +58,18 @@ class AsyncHostCopy:
         """Wait until the GPU-to-CPU copy has completed, and return the CPU tensor."""
         self.wait()
         return self._host
+
+
+def download(values: Tensor) -> Generator[AsyncHostCopy, None, np.ndarray]:
+    """Return a tensor as an array, within a task. A CPU tensor is neither copied nor waited for."""
+    copy = AsyncHostCopy(values)
+    if values.is_cuda:
+        yield copy
+    return copy.wait_and_get_tensor().numpy()
+
+
+def upload(values: np.ndarray, device: torch.device) -> Tensor:
+    """Copy an array to `device` without blocking the host. A CPU shares the array's memory."""
+    if device.type == "cpu":
+        return torch.from_numpy(values)
+    return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)

@@ -24,7 +24,7 @@ import numpy as np
 from torch import Tensor
 
 from hpctrain.transport.bundled_transfers import BundlingCommunicator, RowHop, send_rows
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.transport.communicator import AsyncOpHandle
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 
 Messages = Generator[AsyncOpHandle, None, np.ndarray]
@@ -57,9 +57,9 @@ Route = RouteOf[RowHop]
 """Hops that move arrays on the host, and that the tasks of `run_together` share."""
 
 
-def plan_flat_route(phases: Sequence[Communicator], *, gathers: bool) -> Route:
+def plan_flat_route(phases: Sequence[BundlingCommunicator], *, gathers: bool) -> Route:
     """Return the hops of "gather" or "owner", given a communicator for each of them. Local."""
-    first, second = map(BundlingCommunicator, phases[:2])
+    first, second = phases[:2]
     if gathers:
         return Route([([0], first.allgather_hop)])
     everyone = range(phases[0].size)

@@ -26,7 +26,7 @@ arXiv 1712.01887, sections 3.1 and 3.3), as does clipping each sender's gradient
 sqrt(M) (section 3.2). Unlike there, the velocity is not accumulated without lr, and masking is
 optional. Without masking, w minus all residuals moves exactly as under momentum SGD. With it, an
 element that is sent at every step has no momentum at all, while one that is all-reduced densely
-(`dense_accumulator`) keeps all of it.
+keeps all of it.
 """
 
 from __future__ import annotations
@@ -34,20 +34,19 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import reduce
 
-import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.compress.residual_buffers import ResidualBuffers
+from hpctrain.compress.residual_buffers import ResidualBuffers, allocate_zeros
 from hpctrain.compress.topk.accumulator_terms import AccumulatorTerms, BorrowedGradient
 from hpctrain.compress.topk.adam_second_moment import AdamSecondMoment
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import SparseEntries, TopkSelector
-from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.compress.topk.kernels import Accumulator, TopkKernels
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _NORM_BLOCK = 1 << 20
-"""Elements whose squares are summed in float32; enough to give work to all of torch's threads."""
+"""Elements whose squares a CPU sums in float32; enough to give work to all of torch's threads."""
 
 
 @dataclass(frozen=True)
@@ -64,13 +63,11 @@ class PreTopkUpdateRule:
     """Zero the velocity of the elements that are sent; requires momentum."""
 
 
-class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
-    """Error feedback for top-k on the CPU: unsent gradient elements are kept for later steps.
+class ErrorFeedback(ResidualBuffers):
+    """The residual (the values not yet sent) and the momentum of one gradient shard, on any device.
 
-    It holds the residual (the values not yet sent) and the momentum of one gradient shard. Each
-    step selects from the accumulator, residual + lr * update direction.
-
-    The accumulator is computed during the selection, which reads each block from the cache.
+    A step calls `begin_step`, lets the kernels take what is sent out of `accumulator`, and calls
+    `commit_step`. All methods are local.
 
     Args:
         rule: The update rule applied before selection.
@@ -81,54 +78,49 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
             shard has no residual, but one loaded from a checkpoint is sent in the first step.
         second_moment: AdamW's second moment; `rule.momentum` is then AdamW's beta1.
         residual_N: A zeroed buffer in which the residual must stay; by default one is allocated.
-        selector: Provides the kernels outside of a selection; by default they are NumPy's.
-    """
 
-    _borrowed: BorrowedGradient | None = None
+    Attributes:
+        decay: The factor by which this step multiplies the shard's residuals; 1 with momentum.
+        overwrites_residual: True if this step computes in the residuals themselves.
+    """
 
     def __init__(
         self,
         rule: PreTopkUpdateRule,
-        grad_N: np.ndarray,
-        peer_grads: Sequence[np.ndarray],
-        params_N: np.ndarray,
-        dense_N: np.ndarray | None = None,
+        grad_N: Tensor,
+        peer_grads: Sequence[Tensor],
+        params_N: Tensor,
+        dense_N: Tensor | None = None,
         second_moment: AdamSecondMoment | None = None,
-        residual_N: np.ndarray | None = None,
-        *,
-        selector: TopkSelector | None = None,
+        residual_N: Tensor | None = None,
     ) -> None:
         self.n = len(grad_N)
         self.second_moment = second_moment
         self._rule = rule
-        self._selector = selector or TopkSelector(self.n, kernel="numpy")
         self._grad_N = grad_N
         self._peer_grads = peer_grads
-        self._params_N = params_N
+        self._unused = grad_N.new_empty(0)
+        self._params_N = params_N if rule.weight_decay else self._unused
 
         self._has_residual = dense_N is None
-        preallocated = residual_N is not None
-        if residual_N is None:
-            residual_N = np.zeros(self.n if self._has_residual else 0, np.float32)
-        self.residual_N = residual_N
-        self._residual_sq = 0.0
-        self.velocity_N = np.zeros(self.n if rule.momentum else 0, np.float32)
-        """The momentum buffer after the last committed step; empty without momentum."""
-        self._next_velocity_N = np.zeros(len(self.velocity_N), np.float32)
-
-        self._in_place = self._has_residual and preallocated
+        self._in_place = self._has_residual and residual_N is not None
         """True if the accumulator overwrites the gradient, and is then copied to the residual."""
+        if residual_N is None:
+            residual_N = allocate_zeros(self.n if self._has_residual else 0, grad_N.device)
+        self.residual_N = residual_N
+        self._residual_sq: AsyncHostCopy | float = 0.0
+        self.velocity_N = allocate_zeros(self.n if rule.momentum else 0, grad_N.device)
+        """The momentum buffer after the last committed step; empty without momentum."""
+        self._next_velocity_N = allocate_zeros(len(self.velocity_N), grad_N.device)
         alternates_buffers = self._has_residual and not self._in_place
         self._buffers = [self.residual_N] if alternates_buffers else []
         self.acc_N = grad_N if dense_N is None else dense_N
 
-        # `begin_step` resets the following attributes.
-        self._lr = 0.0
-        self._clip = 1.0
+        self.receive_gradient(None)
+        self.decay = 1.0
         self._track_norm = True
-        self._accumulated = False
-        """True once `compute_accumulator` has run in this step."""
-        self._finite = True
+        self._terms: AccumulatorTerms | None = None
+        """This step's terms, until `accumulator` hands them out."""
 
     def receive_gradient(
         self, borrowed: BorrowedGradient | None, *, overwrites_residual: bool = False
@@ -139,90 +131,86 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
             borrowed: The gradient, unless it is in `grad_N`.
             overwrites_residual: True if no part of that step will be discarded.
         """
-        self._borrowed = borrowed
+        self._gradient = borrowed or BorrowedGradient({0: self._grad_N})
         self.overwrites_residual = overwrites_residual
 
-    def begin_step(self, lr: float, clip: float = 1.0, *, track_norm: bool = True) -> None:
-        self._lr = lr
-        self._clip = clip
+    def begin_step(
+        self, lr: float, clip: float = 1.0, decay: float = 1.0, *, track_norm: bool = True
+    ) -> None:
+        """Prepare a step's accumulator, without computing it.
+
+        Args:
+            lr: The learning rate.
+            clip: The factor by which gradient clipping scales this step's gradient.
+            decay: The value of that attribute.
+            track_norm: Compute `residual_norm_sq`, which takes one pass over the residual.
+        """
+        self.decay = decay
         self._track_norm = track_norm
-        self._accumulated = False
-        self._finite = True
         if self._buffers and self.overwrites_residual:
             self.acc_N = self.residual_N
         elif self._buffers:  # the last accumulator may have become the residual
             self.acc_N = self._unused_residual_buffer()
         if self.second_moment:
             self.second_moment.compute_bias_corrections()
+        rule = self._rule
+        self._terms = AccumulatorTerms(
+            gradient=self._gradient,
+            peer_grads=self._peer_grads,
+            params_N=self._params_N,
+            velocity_N=self.velocity_N,
+            next_velocity_N=self._next_velocity_N,
+            residual_N=self.residual_N if rule.feedback else self._unused,
+            clip=clip,
+            weight_decay=rule.weight_decay,
+            momentum=rule.momentum,
+            nesterov=rule.nesterov,
+            lr=lr,
+            decay=decay,
+            second_moment=self.second_moment,
+        )
+
+    def accumulator(self) -> Accumulator:
+        """Return this step's accumulator. The first caller must compute it from its terms."""
+        terms, self._terms = self._terms, None
+        # Lin et al.: stale momentum would push the sent elements further.
+        return Accumulator(self.acc_N, terms, self._next_velocity_N if self._rule.masking else None)
+
+    def compute_accumulator(self, kernels: TopkKernels) -> bool:
+        """Compute `acc_N` unless that is done, and return True if it was seen to be finite."""
+        terms = self.accumulator().terms
+        return terms is not None and kernels.accumulate(self.acc_N, terms)
+
+    def sample_accumulator(self, region: slice) -> Tensor:
+        """Return a slice of the accumulator, without side effects."""
+        return self._terms.compute(region) if self._terms else self.acc_N[region]
 
     @property
     def residual_norm_sq(self) -> float:
-        return float(self._residual_sq)
+        """The residual's squared norm after the last step, or NaN if that did not track it."""
+        if isinstance(self._residual_sq, AsyncHostCopy):
+            self._residual_sq = float(self._residual_sq.wait_and_get_tensor())
+        return self._residual_sq
 
-    def grad_norm_sq(self) -> float:
-        """Return the squared norm of this gradient shard, summed over the node's ranks.
-
-        It is used for gradient clipping.
-        """
-        gradient = self._gradient
+    def grad_norm_sq(self) -> Tensor:
+        """Return the float64 squared norm of this shard of the node's gradient, for clipping."""
         if not self._peer_grads:
-            return gradient.scale**2 * sum(map(_sum_squares, gradient.parts.values()))
-        norm_sq = 0.0
-        for start in range(0, self.n, _NORM_BLOCK):
-            block = slice(start, start + _NORM_BLOCK)
-            total = torch.from_numpy(self._grad_N[block])
-            for peer_grad in self._peer_grads:
-                total = total + torch.from_numpy(peer_grad[block])
-            norm_sq += float(torch.dot(total, total))
-        return norm_sq
-
-    def sample_accumulator(self, region: slice) -> np.ndarray:
-        return self.acc_N[region] if self._accumulated else self._list_terms().compute(region)
-
-    def compute_accumulator(self) -> bool:
-        if not self._accumulated:
-            self._finite = self._selector.accumulate(self.acc_N, self._list_terms())
-            self._accumulated = True
-        return self._finite
-
-    def select_topk(
-        self, selector: TopkSelector, k: int, start: int = 0, stop: int | None = None
-    ) -> SparseEntries:
-        if self._accumulated:
-            weights = self.weights.narrow(start, stop) if self.weights else None
-            return selector.select_topk(self.acc_N[start:stop], k, weights=weights)
-        assert (start, stop) == (0, None), "a range needs compute_accumulator() first"
-        return selector.select_topk(self.acc_N, k, terms=self._list_terms(), weights=self.weights)
-
-    def device_accumulator(self) -> Tensor:
-        self.compute_accumulator()
-        return torch.from_numpy(self.acc_N)
-
-    def accumulator_values_at(self, indices_K: np.ndarray) -> np.ndarray:
-        return np.asarray(self.acc_N[indices_K])
-
-    def dense_accumulator(self) -> tuple[np.ndarray, bool]:
-        finite = self.compute_accumulator()
-        return self.acc_N, finite
-
-    def subtract_sent_values(self, indices_K: np.ndarray, sent_K: np.ndarray) -> None:
-        indices_K = np.require(indices_K, np.int64, ["C", "W"])  # as the numba kernel takes them
-        sent_K = np.require(sent_K, np.float32, ["C", "W"])
-        sent = SparseVector(self.n, indices_K, sent_K, self._selector.kernel, is_distinct=True)
-        sent.add_to(self.acc_N, sign=-1)
-        if self._rule.masking:  # Lin et al.: stale momentum would push these elements further
-            sent.zero_in(self._next_velocity_N)
-
-    def copy_accumulator_to_shm(self) -> None:
-        if self._has_residual and not self._in_place:  # otherwise the accumulator is there already
-            self._grad_N[:] = self.acc_N
+            squares = map(_sum_squares, self._gradient.parts.values())
+            return reduce(torch.add, squares) * self._gradient.scale**2
+        return _sum_squares(self._grad_N, self._peer_grads)
 
     def commit_step(self, *, sent_all: bool = False, frozen: Sequence[slice] = ()) -> None:
+        """Store this step's unsent values as the residual for the next step.
+
+        With `sent_all`, after a dense all-reduce, the residual becomes zero. The residual and the
+        moments keep their old values in the regions `frozen`.
+        """
         kept = []
         for region in frozen:
-            kept.append((region, self.residual_N[region].copy(), self.velocity_N[region].copy()))
+            kept.append((region, self.residual_N[region].clone(), self.velocity_N[region].clone()))
 
-        self._commit_residual(keep_unsent=self._rule.feedback and not sent_all)
+        keeps_unsent = self._rule.feedback and self._has_residual and not sent_all
+        self._commit_residual(keeps_unsent=keeps_unsent)
         if self._rule.momentum:
             self.velocity_N, self._next_velocity_N = self._next_velocity_N, self.velocity_N
         for region, residual, velocity in kept:
@@ -232,78 +220,63 @@ class ErrorFeedback(ResidualBuffers[np.ndarray], AnyErrorFeedback):
         if self.second_moment:
             self.second_moment.commit_second_moment(frozen)
 
-        was_cleared = sent_all or not self._uses_residual
-        if was_cleared and not frozen:
+        if not keeps_unsent and not frozen:
             self._residual_sq = 0.0
         elif self._track_norm:
-            self._residual_sq = _sum_squares(self.residual_N)
+            self._residual_sq = AsyncHostCopy(_sum_squares(self.residual_N))
         else:
             self._residual_sq = math.nan
 
-    def _commit_residual(self, *, keep_unsent: bool) -> None:
+    def _commit_residual(self, *, keeps_unsent: bool) -> None:
         """Set the residual to the unsent values in the accumulator, or to zero."""
         if not self._has_residual:
             # An always dense shard has a residual only from a checkpoint; this step has sent it.
-            self.residual_N = self.residual_N[:0]
-        elif self._in_place:
-            self.residual_N[:] = self.acc_N if keep_unsent else 0.0
-        else:
+            self.residual_N = self._unused
+            return
+        if not self._in_place:
             self.residual_N = self.acc_N  # the buffers change roles, and nothing is copied
-            if not keep_unsent:
-                self.residual_N[:] = 0.0
+        elif keeps_unsent:
+            self.residual_N.copy_(self.acc_N)
+        if not keeps_unsent:
+            self.residual_N.zero_()
 
     def residual_and_momentum(self) -> tuple[Tensor, Tensor]:
+        """Return the (N,) residual and momentum for a checkpoint. Both may be live memory.
+
+        The residual is the one that a rollback would restore.
+        """
         residual_N = self.snapshot_residual_N
         if not len(residual_N):  # a checkpoint also covers the shards that are always dense
-            residual_N = np.zeros(self.n, np.float32)
-        return torch.from_numpy(residual_N), torch.from_numpy(self.velocity_N)
+            residual_N = allocate_zeros(self.n, residual_N.device)
+        return residual_N, self.velocity_N
 
     def load_residual_and_momentum(
         self, residual_N: Tensor, velocity_N: Tensor | None, *, norm_tracked: bool = True
     ) -> None:
+        """Restore what `residual_and_momentum` has returned.
+
+        `norm_tracked` is the `track_norm` of the last step before the checkpoint.
+        """
         if not self._has_residual:
             # The shard may have been sparse in the saved run, for example on more nodes.
-            length = self.n if residual_N.any() else 0
-            self.residual_N = np.zeros(length, np.float32)
-        self.residual_N[:] = residual_N[: len(self.residual_N)]
-        self._residual_sq = _sum_squares(self.residual_N)
+            self.residual_N = self._unused.new_empty(self.n if residual_N.any() else 0)
+        self.residual_N.copy_(residual_N[: len(self.residual_N)])
+        self._residual_sq = float(_sum_squares(self.residual_N))
         if self._residual_sq and not norm_tracked:  # an uninterrupted run would have NaN here
             self._residual_sq = math.nan
         if velocity_N is not None:
-            self.velocity_N[:] = velocity_N
-
-    @property
-    def _uses_residual(self) -> bool:
-        """True if error feedback is on, and there are unsent values of earlier steps to add."""
-        return self._rule.feedback and len(self.residual_N) > 0
-
-    @property
-    def _gradient(self) -> BorrowedGradient:
-        return self._borrowed or BorrowedGradient({0: self._grad_N})
-
-    def _list_terms(self) -> AccumulatorTerms:
-        rule = self._rule
-        unused = self.residual_N[:0]
-        return AccumulatorTerms(
-            gradient=self._gradient,
-            peer_grads=self._peer_grads,
-            params_N=self._params_N if rule.weight_decay else unused,
-            velocity_N=self.velocity_N,
-            next_velocity_N=self._next_velocity_N,
-            residual_N=self.residual_N if rule.feedback else unused,
-            clip=self._clip,
-            weight_decay=rule.weight_decay,
-            momentum=rule.momentum,
-            nesterov=rule.nesterov,
-            lr=self._lr,
-            decay=self.decay,
-            second_moment=self.second_moment,
-        )
+            self.velocity_N.copy_(velocity_N)
 
 
-def _sum_squares(vector_N: np.ndarray) -> float:
+def _sum_squares(vector_N: Tensor, summands: Sequence[Tensor] = ()) -> Tensor:
+    """Return the squared norm of a vector plus any summands, as a float64 scalar on its device."""
+    if not vector_N.is_cpu:
+        norm: Tensor = torch.linalg.vector_norm(vector_N)
+        return norm.double().square()
     total = 0.0
     for start in range(0, len(vector_N), _NORM_BLOCK):
-        block = torch.from_numpy(vector_N[start : start + _NORM_BLOCK])
+        block = vector_N[start : start + _NORM_BLOCK]
+        for summand_N in summands:
+            block = block + summand_N[start : start + _NORM_BLOCK]
         total += float(torch.dot(block, block))
-    return total
+    return torch.tensor(total, dtype=torch.float64, device="cpu")

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hpctrain.compress.numba_fallback import ChosenKernel
 from hpctrain.state import StridedRange
-from hpctrain.transport.pinned_memory import pinned_copy
+from hpctrain.transport.pinned_memory import upload
 
 
 @dataclass(frozen=True)
@@ -58,9 +58,7 @@ class SelectionWeights:
 
     def take_on_device(self, positions: Tensor) -> Tensor:
         """Return the weights at int64 distances from the span's start. It waits for no GPU."""
-        device = self.factors_F.device
-        pinned_4M = pinned_copy(torch.from_numpy(self.matrices_4M), device)
-        matrices_4M = pinned_4M.to(device, non_blocking=True)
+        matrices_4M = upload(self.matrices_4M, self.factors_F.device)
         indices = positions + self.span.start
         matrices = torch.searchsorted(matrices_4M[0], indices, right=True).sub_(1)
         starts, firsts, heights, widths = matrices_4M[:, matrices]

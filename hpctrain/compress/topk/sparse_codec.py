@@ -1,7 +1,7 @@
-"""Encodes sparse (index, value) pairs into fixed-size messages, and validates and decodes them.
+"""The layout of sparse messages of a fixed size, and their headers.
 
-A slot is one message, or one rank's part of a collective: a 32-byte header and space for `capacity`
-elements of a vector of length `n`. The encodings are:
+A message has a 32-byte header and space for `capacity` elements of a vector of length `n`. The
+encodings are:
 
     index "uint32"    4 bytes per element
     index "block16"   2 bytes per element, its offset in a block of 65,536, plus 4 bytes per block
@@ -12,13 +12,13 @@ elements of a vector of length `n`. The encodings are:
     value "float16"   2 bytes; scaled by a power of two so that the largest value fills the range,
                       which keeps 11 bits of every value down to 2^-14 of the largest
     value "bfloat16"  2 bytes, 8 significant bits
-    value "sign"      1 bit; the mean magnitude is sent once per slot (Khirirat et al. 2020,
+    value "sign"      1 bit; the mean magnitude is sent once per message (Khirirat et al. 2020,
                       arXiv 2003.06377: sparsification with quantization, at its optimal scale)
     value "log4"      4 bits: a sign, and one of eight magnitudes in geometric steps
     value "none"      0 bytes; indices only
 
-`encode` returns the values as the receiver will decode them, so that the sender can keep the
-rounding error in its residual. `compact_formats.py` describes "elias_fano" and "log4".
+A codec's `encode` returns the values as the receiver will decode them, so that the sender can keep
+the rounding error in its residual. `compact_formats.py` describes "elias_fano" and "log4".
 """
 
 from __future__ import annotations
@@ -28,9 +28,6 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 import numpy as np
-import torch
-
-from hpctrain.compress.topk.select import SparseEntries
 
 IndexFormat = Literal["uint32", "block16", "elias_fano", "none"]
 ValueFormat = Literal["float32", "float16", "bfloat16", "sign", "log4", "none"]
@@ -144,146 +141,6 @@ class SparseMessageHeader:
     """Squared norm of the sender's residual."""
     proposed_k: int = 0
     """Number of elements that the sender proposes to send in the next step."""
-
-
-class SparseMessageBuffer:
-    """A view of a byte buffer that encodes and decodes the entries of one sparse message.
-
-    `seal_messages` completes the header, and `validate_messages` checks it. For a single message
-    this is two to four times faster than `RaggedSparseCodec`, because it needs no masks.
-
-    `sparse_codec_compact.split_into_slots` creates it, or a subclass for the compact formats.
-
-    Args:
-        memory: uint8, at least `coding.message_nbytes(n, capacity)` long, aligned to 8 bytes.
-        n: Length of the dense vector.
-        capacity: Maximum number of elements in the message.
-        coding: The wire formats of indices and values.
-    """
-
-    def __init__(self, memory: np.ndarray, n: int, capacity: int, coding: SparseEncoding) -> None:
-        if coding.is_compact and type(self) is SparseMessageBuffer:
-            raise ValueError(f"{coding} needs a buffer that comes from split_into_slots")
-        self.n = n
-        self.capacity = capacity
-        self.coding = coding
-
-        counts, indices, values = coding.message_sections(n, capacity)
-        self._message = memory[: coding.message_nbytes(n, capacity)]
-        self._header_ints = memory[:HEADER_BYTES].view(np.uint32)
-        self._header_floats = memory[:HEADER_BYTES].view(np.float32)
-        self._counts = memory[counts].view(np.uint32)
-        self._block_starts = np.arange(len(self._counts), dtype=np.uint32) << np.uint32(BLOCK_BITS)
-        index_dtype = {"uint32": np.uint32, "block16": np.uint16}.get(coding.index, np.uint8)
-        self._indices = memory[indices].view(index_dtype)
-        self._values = memory[values]
-
-    def encode(self, entries: SparseEntries) -> np.ndarray:
-        """Write finite sparse (index, value) pairs into the buffer.
-
-        At most `capacity` pairs fit. Unused bytes are left unchanged.
-
-        Returns:
-            (K,) float32: the values as the receiver will decode them.
-        """
-        if self.coding.index == "none":
-            count = len(entries.values_K)
-        else:
-            count = len(entries.indices_K)
-        if count > self.capacity:
-            raise ValueError(
-                f"a sparse message is too small: {count} entries do not fit a slot of "
-                f"{self.capacity}; select fewer, or give the slot a larger capacity"
-            )
-
-        self._header_ints[COUNT_WORD] = count
-        return self._encode_body(entries)
-
-    def decode(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the int64 indices and the float32 values of a validated message."""
-        count = int(self._header_ints[COUNT_WORD])
-        return self._decode_indices(count), self._decode_values(count)
-
-    def _encode_body(self, entries: SparseEntries) -> np.ndarray:
-        """Write the entries and their scale, and return the rounded values."""
-        self._header_ints[FINITE_WORD] = True
-        self._header_floats[SCALE_WORD] = 1.0
-        self._encode_indices(entries.indices_K)
-        if self.coding.value == "none":
-            return entries.values_K
-        return self._encode_values(entries.values_K)
-
-    def _encode_indices(self, indices_K: np.ndarray) -> None:
-        count = len(indices_K)
-        if self.coding.index == "uint32":
-            self._indices[:count] = indices_K
-        elif self.coding.index == "block16":
-            first_in_block = indices_K.searchsorted(self._block_starts)
-            self._counts[:-1] = first_in_block[1:] - first_in_block[:-1]
-            # The last block holds the remaining indices. `[-1:]` also works if there is no block.
-            self._counts[-1:] = count - first_in_block[-1:]
-            # The cast keeps the low 16 bits, which are the offset in the block.
-            np.copyto(self._indices[:count], indices_K, casting="unsafe")
-
-    def _decode_indices(self, count: int) -> np.ndarray:
-        indices_K: np.ndarray = self._indices[:count]  # empty in the format "none"
-        if self.coding.index == "block16":
-            indices_K = indices_K + self._block_starts.repeat(self._counts)
-        return indices_K.astype(np.int64)
-
-    def _encode_values(self, values_K: np.ndarray) -> np.ndarray:
-        """Write a sparse message's values in their wire format, such as float16 or signs.
-
-        Returns the rounded values as the receiver will decode them.
-        """
-        count = len(values_K)
-        coding = self.coding.value
-        scale = 1.0
-        if coding == "float32":
-            self._values[: 4 * count].view(np.float32)[:] = values_K
-        elif coding == "sign":
-            scale = float(np.abs(values_K).mean(dtype=np.float64)) if count else 0.0
-            packed = np.packbits(values_K < 0.0, bitorder="little")
-            self._values[: len(packed)] = packed
-        elif coding == "float16":
-            largest = float(np.abs(values_K).max()) if count else 0.0
-            # A power of two scales without rounding; 2^15 stays below float16's maximum, 65504.
-            if largest:
-                _, exponent = np.frexp(largest)
-                scale = 2.0 ** (exponent - 15)
-            # Both the scale and its inverse must fit into float32.
-            scale = min(max(scale, 2.0**-120), 2.0**120)
-            # torch converts to and from half precision ten times faster than NumPy.
-            scaled = torch.from_numpy(values_K * np.float32(1.0 / scale))
-            torch.from_numpy(self._values[: 2 * count].view(np.float16)).copy_(scaled)
-        else:  # NumPy has no bfloat16, so its bits are copied as integers
-            half = torch.from_numpy(values_K).to(torch.bfloat16)
-            self._values[: 2 * count].view(np.int16)[:] = half.view(torch.int16).numpy()
-        self._header_floats[SCALE_WORD] = scale  # `_decode_values` reads it there
-        if coding == "float32":  # nothing was rounded
-            return values_K
-        return self._decode_values(count)
-
-    def _decode_values(self, count: int) -> np.ndarray:
-        coding = self.coding.value
-        scale = self._header_floats[SCALE_WORD]
-        values: np.ndarray
-        if coding == "none":
-            values = np.empty(0, np.float32)
-        elif coding == "float32":
-            values = self._values[: 4 * count].view(np.float32).copy()
-        elif coding == "sign":
-            packed = self._values[: _ceil_div(count, 8)]
-            negative = np.unpackbits(packed, count=count, bitorder="little").view(np.bool_)
-            values = np.where(negative, -scale, scale)
-        elif coding == "float16":
-            halves = torch.from_numpy(self._values[: 2 * count].view(np.float16))
-            values = halves.float().numpy()
-            values *= scale
-        else:  # a bfloat16 is the upper half of a float32
-            bits = self._values[: 2 * count].view(np.uint16).astype(np.uint32)
-            values = (bits << np.uint32(16)).view(np.float32)
-        return values
 
 
 def seal_messages(

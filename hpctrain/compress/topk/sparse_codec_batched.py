@@ -1,6 +1,6 @@
 """Encodes and decodes all peers' sparse messages at once, one per row of a matrix.
 
-GPUs use this codec for every built-in collective.
+This is the reference for all formats.
 
 The wire format is that of `sparse_codec.py`. Shapes are static, so the host reads nothing back, and
 the number of operations does not depend on the number of messages. The device writes the body of a
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.compress.topk import compact_formats
-from hpctrain.compress.topk.select_gpu import SparseRows
+from hpctrain.compress.topk.select_rows import SparseRows
 from hpctrain.compress.topk.sparse_codec import (
     BLOCK_BITS,
     COUNT_WORD,
@@ -48,7 +48,8 @@ class BatchedSparseCodec:
         self.capacity = capacity
         self.coding = coding
         self.nbytes = coding.message_nbytes(n, capacity)
-        self._counts, self._indices, self._values = coding.message_sections(n, capacity)
+        self.sections = coding.message_sections(n, capacity)
+        self._counts, self._indices, self._values = self.sections
 
     def encode(self, rows: SparseRows) -> tuple[Tensor, Tensor]:
         """Return one message per row, and the (M, C) values as the receivers will decode them."""
@@ -87,7 +88,8 @@ class BatchedSparseCodec:
             compact_formats.encode_indices(rows.indices_MC, rows.valid_MC, *sections)
             return
         # The conversion to a narrower integer keeps the low bits.
-        messages_MB[:, self._indices].view(_INDEX_DTYPES[self.coding.index]).copy_(rows.indices_MC)
+        section = messages_MB[:, self._indices].view(_INDEX_DTYPES[self.coding.index])
+        section.copy_(rows.indices_MC * rows.valid_MC)
         if self.coding.index == "block16":
             counts_MJ = messages_MB[:, self._counts].view(torch.int32)
             end = counts_MJ.shape[1] * _BLOCK
@@ -120,7 +122,8 @@ class BatchedSparseCodec:
             section.copy_(compact_formats.pack_bits(values_MC < 0.0))
             return
         if self.coding.value == "float16":
-            # The same power of two as in `SparseMessageBuffer._encode_values`, which explains it.
+            # A power of two scales without rounding; 2^15 stays below float16's maximum, 65504.
+            # Both the scale and its inverse must fit into float32.
             powers_M1 = (largest_M1.view(torch.int32) & _EXPONENT_MASK).view(torch.float32)
             scales_M1.copy_(powers_M1.mul_(2.0**-14).clamp_(2.0**-120, 2.0**120))
             values_MC = values_MC / scales_M1

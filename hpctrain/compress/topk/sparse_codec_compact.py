@@ -1,32 +1,27 @@
 """Encodes and decodes the messages that have a compact format on a CPU.
 
 With both compact formats and numba, this runs the kernels of `compact_numba.py`. Otherwise it pads
-the entries to a matrix for the codec of the GPUs, which writes the same bytes more slowly.
+the entries to a matrix for the reference codec, which writes the same bytes more slowly.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
 
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import ChosenKernel
-from hpctrain.compress.topk.select import SparseEntries
-from hpctrain.compress.topk.select_gpu import SparseRows
-from hpctrain.compress.topk.sparse_codec import (
-    COUNT_WORD,
-    SparseEncoding,
-    SparseMessageBuffer,
-    count_index_planes,
-)
+from hpctrain.compress.topk.select_rows import SparseRows
+from hpctrain.compress.topk.sparse_codec import COUNT_WORD, SparseEncoding, count_index_planes
 from hpctrain.compress.topk.sparse_codec_batched import BatchedSparseCodec
 from hpctrain.compress.topk.sparse_codec_ragged import RaggedEntries, RaggedSparseCodec
 from hpctrain.compress.topk.sparse_vector import ELEMENTS_PER_ENTRY
 
 
+@lru_cache(maxsize=1024)
 def make_ragged_codec(
     n: int, capacity: int, coding: SparseEncoding, kernel: ChosenKernel
 ) -> RaggedSparseCodec:
@@ -45,7 +40,7 @@ class TorchCompactCodec(RaggedSparseCodec):
         self._batched = BatchedSparseCodec(n, capacity, coding)
 
     def encode(self, entries: RaggedEntries) -> tuple[np.ndarray, np.ndarray]:
-        is_used_MC = self._find_used(entries.counts_M)
+        is_used_MC = np.arange(self.capacity) < entries.counts_M[:, None]
         positions_MC = np.zeros(is_used_MC.shape, np.int64)
         values_MC = np.zeros(is_used_MC.shape, np.float32)
         positions_MC[is_used_MC] = entries.positions_K
@@ -96,39 +91,3 @@ class NumbaCompactCodec(RaggedSparseCodec):
         arrays = (entries.edges, entries.positions_K, entries.values_K)
         run_range = partial(kernel, messages_MB, self._layout, arrays)
         map_over_ranges(run_range, len(messages_MB), ELEMENTS_PER_ENTRY * self.capacity)
-
-
-class CompactMessageBuffer(SparseMessageBuffer):
-    """One message in a byte buffer, whose body `codec` writes and reads."""
-
-    def __init__(self, memory: np.ndarray, codec: RaggedSparseCodec) -> None:
-        super().__init__(memory, codec.n, codec.capacity, codec.coding)
-        self._codec = codec
-
-    def _encode_body(self, entries: SparseEntries) -> np.ndarray:
-        counts_1 = np.array([len(entries.indices_K)])
-        ragged = RaggedEntries(counts_1, entries.indices_K, entries.values_K)
-        message_1B, sent_K = self._codec.encode(ragged)
-        self._message[:] = message_1B[0]
-        return sent_K
-
-    def decode(self) -> tuple[np.ndarray, np.ndarray]:
-        _, indices_K, values_K = self._codec.decode(self._message[None])
-        return indices_K, values_K[:0] if self.coding.value == "none" else values_K
-
-
-def split_into_slots(
-    memory: np.ndarray,
-    size: int,
-    n: int,
-    capacity: int,
-    coding: SparseEncoding,
-    kernel: ChosenKernel = "numpy",
-) -> list[SparseMessageBuffer]:
-    """Split a byte buffer into `size` equal sparse-message buffers, such as one per rank."""
-    nbytes = coding.message_nbytes(n, capacity)
-    slots = [memory[i * nbytes :] for i in range(size)]
-    if not coding.is_compact:
-        return [SparseMessageBuffer(slot, n, capacity, coding) for slot in slots]
-    codec = make_ragged_codec(n, capacity, coding, kernel)
-    return [CompactMessageBuffer(slot, codec) for slot in slots]

@@ -1,9 +1,9 @@
 """Encodes and decodes many sparse messages at once on a CPU, from one list of entries.
 
-Owners and slice leaders use it, since a rank has a message for every node of the job. The number of
-NumPy calls does not depend on the number of messages. The wire format and the rounding are those of
-`sparse_codec.py`, whose `seal_messages` and `validate_messages` write and check the headers. The
-compact formats need a subclass, which `make_ragged_codec` in `sparse_codec_compact.py` chooses.
+A rank may have a message for every node of the job, so the number of NumPy calls does not depend on
+the number of messages. The wire format is that of `sparse_codec.py`, whose `seal_messages` and
+`validate_messages` write and check the headers. The compact formats need a subclass, which
+`make_ragged_codec` in `sparse_codec_compact.py` chooses.
 
 Shapes: M messages, K entries of all messages, C entries of a message's capacity, B bytes.
 """
@@ -70,42 +70,43 @@ class RaggedSparseCodec:
         words = messages_MB.view(np.uint32)
         words[:, COUNT_WORD] = counts_M
         words[:, FINITE_WORD] = True
-        is_used_MC = self._find_used(counts_M)
+        used = self._find_used(counts_M)
 
         # A cast to 16 bits keeps the offset within the block.
         indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
-        indices_MC[is_used_MC] = positions_K.astype(self._index_dtype)
+        indices_MC[used] = positions_K.astype(self._index_dtype)
         if self.coding.index == "block16":
             by_block = messages_MB[:, self._block_counts].view(np.uint32)
-            first_blocks_M = np.arange(n_messages) * by_block.shape[1]
-            blocks_K = first_blocks_M.repeat(counts_M) + (positions_K >> BLOCK_BITS)
-            by_block[:] = np.bincount(blocks_K, minlength=by_block.size).reshape(by_block.shape)
+            span = by_block.shape[1] << BLOCK_BITS
+            # Shifting each message's positions behind the last one's makes them all ascend.
+            shifted_K = positions_K + _repeat(np.arange(n_messages) * span, counts_M)
+            firsts = shifted_K.searchsorted(np.arange(by_block.size + 1) << BLOCK_BITS)
+            by_block[:] = (firsts[1:] - firsts[:-1]).reshape(by_block.shape)
 
         section = messages_MB[:, self._values]
         if self.coding.value == "float32":
-            section.view(np.float32)[is_used_MC] = values_K
+            section.view(np.float32)[used] = values_K
             return messages_MB, values_K
         scales_M = self._choose_scales(counts_M, values_K)
         words.view(np.float32)[:, SCALE_WORD] = scales_M
-        scales_K = scales_M.repeat(counts_M)
+        scales_K = _repeat(scales_M, counts_M)
         if self.coding.value == "sign":
-            is_negative_MC = np.zeros_like(is_used_MC)
-            is_negative_MC[is_used_MC] = values_K < 0.0
+            is_negative_MC = np.zeros((n_messages, self.capacity), np.bool_)
+            is_negative_MC[used] = values_K < 0.0
             section[:] = np.packbits(is_negative_MC, axis=1, bitorder="little")
             return messages_MB, np.where(values_K < 0.0, -scales_K, scales_K)
         # torch converts to and from half precision ten times faster than NumPy.
         halves_K = torch.from_numpy(values_K / scales_K).to(_HALF_DTYPES[self.coding.value])
-        section.view(np.int16)[is_used_MC] = halves_K.view(torch.int16).numpy()
+        section.view(np.int16)[used] = halves_K.view(torch.int16).numpy()
         return messages_MB, halves_K.float().numpy() * scales_K
 
     def decode(self, messages_MB: np.ndarray) -> RaggedEntries:
         """Return the entries of validated messages, with int64 positions."""
         words = messages_MB.view(np.uint32)
         counts_M = words[:, COUNT_WORD].astype(np.int64)
-        is_used_MC = self._find_used(counts_M)
+        used = self._find_used(counts_M)
 
-        indices_MC = messages_MB[:, self._indices].view(self._index_dtype)
-        positions_K = indices_MC[is_used_MC].astype(np.int64)
+        positions_K = messages_MB[:, self._indices].view(self._index_dtype)[used].astype(np.int64)
         if self.coding.index == "block16":
             by_block = messages_MB[:, self._block_counts].view(np.uint32)
             blocks = np.arange(by_block.size) % by_block.shape[1]
@@ -113,22 +114,26 @@ class RaggedSparseCodec:
 
         section = messages_MB[:, self._values]
         if self.coding.value == "float32":
-            return RaggedEntries(counts_M, positions_K, section.view(np.float32)[is_used_MC])
-        scales_K = words.view(np.float32)[:, SCALE_WORD].repeat(counts_M)
+            return RaggedEntries(counts_M, positions_K, section.view(np.float32)[used].copy())
+        scales_K = _repeat(words.view(np.float32)[:, SCALE_WORD], counts_M)
         if self.coding.value == "sign":
             bits_MC = np.unpackbits(section, axis=1, count=self.capacity, bitorder="little")
-            values_K = np.where(bits_MC[is_used_MC], -scales_K, scales_K)
+            values_K = np.where(bits_MC[used], -scales_K, scales_K)
         else:
-            bits_K = torch.from_numpy(section.view(np.int16)[is_used_MC])
+            bits_K = torch.from_numpy(section.view(np.int16)[used])
             values_K = bits_K.view(_HALF_DTYPES[self.coding.value]).float().numpy() * scales_K
         return RaggedEntries(counts_M, positions_K, values_K)
 
-    def _find_used(self, counts_M: np.ndarray) -> np.ndarray:
-        """Return an (M, C) mask that is False in the messages' padding."""
+    def _find_used(self, counts_M: np.ndarray) -> np.ndarray | tuple[int, slice]:
+        """Return the index of the K entries in an (M, C) matrix, which leaves out the padding."""
+        if counts_M.max() > self.capacity:
+            raise ValueError(f"the entries do not fit messages of {self.capacity}: {counts_M}")
+        if len(counts_M) == 1:  # several times faster than a mask
+            return 0, slice(counts_M[0])
         return np.arange(self.capacity) < counts_M[:, None]
 
     def _choose_scales(self, counts_M: np.ndarray, values_K: np.ndarray) -> np.ndarray:
-        """Return each message's float32 scale, as `SparseMessageBuffer` chooses it."""
+        """Return each message's float32 scale, as `BatchedSparseCodec` chooses it."""
         scales_M = np.ones(len(counts_M), np.float32)
         if self.coding.value == "bfloat16":
             return scales_M
@@ -143,3 +148,8 @@ class RaggedSparseCodec:
             powers = (largest.view(np.uint32) & _EXPONENT_MASK).view(np.float32)
             scales_M[has_entries_M] = np.maximum(powers, 2.0**-106) * 2.0**-14
         return scales_M
+
+
+def _repeat(values_M: np.ndarray, counts_M: np.ndarray) -> np.ndarray:
+    """Return each message's value for all of its entries, or a single one that broadcasts."""
+    return values_M if len(counts_M) == 1 else values_M.repeat(counts_M)

@@ -3,7 +3,7 @@
 DDP calls the hook for each of its buckets during the backward pass. The hook copies the gradients
 into the exchange's flat vector, and the exchange starts its own buckets as they become complete. At
 DDP's last bucket the hook waits for the exchange, copies the result back and completes all futures.
-Top-k on a node of one CPU rank needs neither copy (`Exchange.borrow_gradient`).
+Top-k needs neither copy on GPUs, or on a node of one CPU rank (`Exchange.borrow_gradient`).
 
 No collective is started or awaited in a future's callback, so all ranks keep the same order.
 """

@@ -68,14 +68,13 @@ class DdpFlatModel(FlatModel):
         vector. The exchange starts to send each of its own buckets once that bucket is complete.
         """
         position = self.positions[parameter]
-        target_N = self.grads_P[self.slices[position]]
         self._lent.pop(parameter, None)
         if exchange.borrow_gradient(position, gradient_N, factor):
             self._lent[parameter] = gradient_N
         elif gradient_N.dtype == self.dtype:
-            torch.mul(gradient_N, factor, out=target_N)
+            torch.mul(gradient_N, factor, out=self.get_gradient(parameter))
         else:  # `mul` would round the product to bfloat16
-            target_N.copy_(gradient_N).mul_(factor)
+            self.get_gradient(parameter).copy_(gradient_N).mul_(factor)
         for hook in self._gradient_hooks[position].values():
             hook(parameter)
 

@@ -3,11 +3,11 @@
 Each of the M nodes runs Algorithm 1 of Alistarh et al. 2018 (arXiv 1809.10505). With d_m the update
 direction of node m, which is its gradient under plain SGD:
 
-    acc_m      <- residual_m + lr * d_m     AccumulatorTerms.compute
-    sent_m     <- TopK(acc_m)               TopkSelector.select_topk
-    residual_m <- acc_m - sent_m            ErrorFeedback.subtract_sent_values
-    update     <- sum over m of sent_m      SparseCollective.exchange gathers the terms
-    w          <- w - update                UpdateWriter.write_sparse
+    acc_m      <- residual_m + lr * d_m
+    sent_m     <- TopK(acc_m)
+    residual_m <- acc_m - sent_m
+    update     <- sum over m of sent_m
+    w          <- w - update
 
 The residual is the paper's error. The paper takes the mean over the nodes; here the sum is right,
 because the gradient is already divided by the global batch size.
@@ -19,42 +19,41 @@ keeps k = density * n of the n elements of each shard. 1-D and small parameters 
 densely. Dense sums within nodes and a sparse exchange between them were proposed for GPUs by Shi et
 al. 2021 (HiTopKComm, arXiv 2010.10458).
 
-    topk_exchange.py              `TopkExchange`, which runs a step's four stages; start here
+    step.py                       the whole step, on any device; start here
+    topk_exchange.py              when its stages run, and its rollbacks and checkpoints
+    sparse_collective.py          "gather", "owner" and slice leaders, and their message sizes
+    shard_step.py                 the headers of a shard's messages
+    partial_sums.py               the residual of an owner or a slice leader
+    group_routing.py              whether a run has groups of nodes
     gradient_route.py             where the gradient is read, and where its sum goes
-    node_sum.py                   the dense sum inside a node
     gradient_shards.py            which rank compresses which shard, in which memory
-    cpu_shards.py, gpu_shards.py  what differs between the devices
+    node_sum.py                   the dense sums, by shared memory, Horovod or NCCL
+    dense_sums_gpu.py             NCCL's collectives for them
+    update_writer.py              applies the received elements
+    kernel_choice.py              which implementation of the arithmetic a job uses
     shard_state.py                the shards' part of a checkpoint
+    traffic.py                    the bytes that a step sends
     bucket_bundles.py             which buckets share their messages
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
     node_defaults.py              the settings for Adam on many nodes
     dense_start.py                the dense first steps, in 4 bits
     start_schedule.py             when these steps end
     low_rank.py                   each matrix's leading directions, sent beside top-k
-    sparse_collective.py          the base class of the sparse collectives
-    sparse_allgather.py           algorithm = "gather"
-    sparse_reduce_scatter.py      the collective "owner"
-    disjoint_partition_topk.py    the collective "exclusive"
-    sparse_collectives_batched.py all collectives on matrices of messages, for GPUs
-    slice_leaders.py              "gather" and "owner" between multi-leader groups of nodes
-    partial_sums.py               the residual of an owner or a slice leader
-    group_routing.py              whether a run has such groups
     adam_rule.py                  how the selection and the momentum change for Adam
     adam_bookkeeping.py           that rule in steps, rollbacks and checkpoints
     lookup_tables.py              which parameters that rule treats as lookup tables
     weight_shift.py               the look-ahead of AdamW with gives = "update"
-    dense_sums_gpu.py             the sums over NCCL
-    update_writer.py              applies the received elements
+    transport/routes.py                the loop over hops
     compress/topk/error_feedback.py    residual, momentum, weight decay and clipping
-    compress/topk/select.py            the selection (on GPUs, select_gpu.py)
+    compress/topk/kernels.py           the operations on a shard, and their reference
+    compress/topk/matrix_kernels.py    the passes over whole matrices, and their reference
     compress/topk/sparse_codec.py      the wire format
-    compress/topk/compact_formats.py   its formats of about ten bits for an element
     optimizer/sparse_adamw.py          AdamW on the received elements, on CPUs
 
 A name's suffix gives its length: _P all parameters, _N a shard or bucket, _K the selected elements.
 
-A new sparse collective subclasses `SparseCollective` and is listed in `gradient_shards.KINDS`. Its
-version for GPUs is listed in `sparse_collectives_batched.GPU_COLLECTIVES`.
+A new sparse collective is a list of hops in `transport/routes.py`. One that does not fit that loop
+subclasses `SparseCollective`, as `research/exchange/exclusive_topk.py` does.
 An exchange that is not top-k goes into the parent package, `hpctrain.exchange`. For the top k of
 the parameters' change over several local steps, see `research/sync/qsparse.py`.
 """

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 from torch import Tensor
 
+from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.errors import BackendError
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
@@ -39,13 +39,14 @@ class _Snapshot(NamedTuple):
 class AdamBookkeeping:
     """Keeps an exchange's rule for Adam up to date. Without a rule, its methods do nothing.
 
-    The constructor and `record_step` are collective. Steps are counted in exchanges, from 0.
+    The constructor and `find_tables` are collective. Steps are counted in exchanges, from 0.
 
     Attributes:
         rule: None until `enable` succeeds, and in a run that began without the rule.
     """
 
-    def __init__(self, flat: FlatModel, comm: Communicator) -> None:
+    def __init__(self, flat: FlatModel, comm: Communicator, kernels: MatrixKernels) -> None:
+        self._kernels = kernels
         self.rule: AdamRule | None = None
         self._flat = flat
         self._comm = comm
@@ -70,7 +71,7 @@ class AdamBookkeeping:
         if missing:
             return self._flat.names[missing[0]]
         if positions:  # otherwise nothing is compressed, and the optimizer is not Adam
-            self.rule = AdamRule(self._flat, compressed, config.density)
+            self.rule = AdamRule(self._flat, compressed, self._kernels, config.density)
         return ""
 
     def use_settings(self, config: TopkSettings, *, has_low_rank_part: bool) -> None:
@@ -91,7 +92,8 @@ class AdamBookkeeping:
         if self.rule:
             self.rule.density = config.density
             self.rule.has_low_rank_part = has_low_rank_part
-            self.rule.is_portable = config.values == "log4" and self._flat.device.type == "cpu"
+            is_on_cpu = self._flat.device.type == "cpu"
+            self.rule.matrices.is_portable = config.values == "log4" and is_on_cpu
 
     def weights(self, shard: ShardLayout) -> SelectionWeights | None:
         """Return the weights by which a shard's elements are ranked in this step."""
@@ -99,7 +101,7 @@ class AdamBookkeeping:
 
     def residual_decay(self, step: int) -> float:
         """Return the factor on the residuals: once per optimizer step, not per accumulated pass."""
-        if self.rule is None or not self.rule.needs_decay or self._accumulates(step):
+        if self.rule is None or not self.rule.needs_decay or self.accumulates(step):
             return 1.0
         return RESIDUAL_DECAY
 
@@ -110,25 +112,11 @@ class AdamBookkeeping:
         if self.rule and self._seeks_tables(step):
             self.rule.table_finder.observe(positions, borrowed)
 
-    def record_step(
-        self,
-        step: int,
-        read_sum: Callable[[int], Tensor | SparseVector],
-        densities: Mapping[int, float],
-        sparse_steps: int,
-    ) -> None:
-        """Update the rule from a step's sum; see `AdamRule.record_sum`. Collective.
-
-        `densities` is empty if the exchange never selects, as on a single node.
-        """
-        rule = self.rule
-        if rule is None:
-            return
-        if self._seeks_tables(step):
-            rule.tables = rule.table_finder.find(self._comm, rule.tables)
+    def find_tables(self, step: int) -> None:
+        """Agree on the lookup tables, if this step has looked for them. Collective."""
+        if self.rule and self._seeks_tables(step):
+            self.rule.tables = self.rule.table_finder.find(self._comm, self.rule.tables)
             self._lacks_tables = False
-        if densities:
-            rule.record_sum(read_sum, densities, sparse_steps, accumulates=self._accumulates(step))
 
     def discard_step(self) -> None:
         """Cancel the momentum correction of a step that is skipped."""
@@ -189,6 +177,6 @@ class AdamBookkeeping:
     def _seeks_tables(self, step: int) -> bool:
         return step in OBSERVED_STEPS or self._lacks_tables
 
-    def _accumulates(self, step: int) -> bool:
+    def accumulates(self, step: int) -> bool:
         """Return True if a custom loop has already exchanged a gradient in this optimizer step."""
         return self._snapshot is not None and self._snapshot.step < step

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import cast
 
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk.slice_leaders import SliceLeaders
-from hpctrain.transport.bundled_transfers import BundlingCommunicator, DenseRoute
-from hpctrain.transport.communicator import Communicator
+from hpctrain.exchange.topk.sparse_collective import SparseCollective
+from hpctrain.transport.bundled_transfers import DenseRoute
 
 
 class BucketBundles:
@@ -20,13 +18,11 @@ class BucketBundles:
 
     Args:
         senders: The nodes or ranks that select elements.
-        leaders: The routes through multi-leader groups; None for a flat exchange.
-        kind: The name of the sparse collective.
+        collective: The way of the sparse messages.
         small_bucket: The bucket of the small parameters, if there is one that MPI sums.
         overlaps: False if no bucket can start during the backward pass.
 
     Attributes:
-        phases: The communicators for `ShardStep.phases`.
         factor_route: The hops of the low-rank factors.
         has_factors: True if this step has a low-rank part.
         last: The buckets of this step's bundle so far, in the order in which they became ready.
@@ -35,28 +31,25 @@ class BucketBundles:
     def __init__(
         self,
         senders: Senders,
-        leaders: SliceLeaders | None,
-        kind: str,
+        collective: SparseCollective,
         small_bucket: int | None,
         *,
         overlaps: bool,
     ) -> None:
         self._overlaps = overlaps
-        bundling = [BundlingCommunicator(comm) for comm in senders.phase_comms]
-        self.phases = cast("list[Communicator]", bundling)
-
-        self._has_leaders = leaders is not None
-        stages = [(bundling[0].alltoall_hop, 1), (bundling[1].allgather_hop, None)]
+        first, second = senders.bundling[:2]
+        self._has_leaders = collective.has_leaders
+        stages = [(first.alltoall_hop, 1), (second.allgather_hop, None)]
         through_owners = DenseRoute(senders.count, stages)
         self._route: DenseRoute | None = None
-        if leaders and leaders.routes:
-            self._route = leaders.routes.dense_route(gathers=leaders.gathers)
-        elif kind == "owner":
+        if collective.leaders:
+            self._route = collective.leaders.dense_route(gathers=collective.gathers)
+        elif not collective.gathers:
             self._route = through_owners
-        elif kind == "gather" and senders.count == 2:  # more senders would exceed a ring's bytes
-            self._route = DenseRoute(1, [(bundling[0].allgather_hop, 1)])
+        elif senders.count == 2 and not collective.own_rounds:  # more would exceed a ring's bytes
+            self._route = DenseRoute(1, [(first.allgather_hop, 1)])
         self.factor_route = self._route or through_owners
-        self._small_bucket = small_bucket if leaders or self._route else None
+        self._small_bucket = small_bucket if self._has_leaders or self._route else None
         self.begin_step((), is_timed=False, wants_factors=False)
 
     def begin_step(self, is_dense: Sequence[bool], *, is_timed: bool, wants_factors: bool) -> None:

@@ -13,61 +13,41 @@ Cost: two dense all-reduces and three vectors in each step that measures.
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
 
 import numpy as np
 import torch
 
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
-from hpctrain.exchange.topk.gradient_shards import GradientShard
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.compress.topk.select_rows import find_topk_indices
+from hpctrain.exchange.senders import Senders
+from hpctrain.exchange.topk.shard_step import ShardStep
+from hpctrain.transport.communicator import AsyncOpHandle
+from hpctrain.transport.pinned_memory import download, upload
+from hpctrain.transport.routes import Messages
 
 
-def exchange_and_measure_error(
-    exchange: Generator[AsyncOpHandle, None, CombinedHeader],
-    shard: GradientShard,
-    feedback: AnyErrorFeedback,
-    selector: TopkSelector,
-    comm: Communicator,
-    step: int,
-    bucket: int,
-) -> Generator[AsyncOpHandle, None, tuple[CombinedHeader, float, float]]:
-    """Communicate top-k gradient elements, and measure the error of selecting per node.
-
-    The result is compared with the exact top k of the gradient summed over all ranks, which gives
-    the constant xi of the convergence proof by Alistarh et al. Collective.
-
-    Args:
-        exchange: The shard's sparse exchange, not yet started.
-        shard: The gradient shard.
-        feedback: This rank's error feedback for the shard.
-        selector: A top-k selector for vectors of the shard's length.
-        comm: One rank per sender, for the dense all-reduces.
-        step: The step number.
-        bucket: The bucket index.
+def measure_xi(
+    rounds: Messages, current: ShardStep, senders: Senders
+) -> Generator[AsyncOpHandle, None, tuple[np.ndarray, tuple[float, float]]]:
+    """Run a shard's `rounds`, and compare their sum with the top k of the exact sum. Collective.
 
     Returns:
-        The exchange's result, and the squares of xi's numerator and denominator for this shard.
+        The result of the rounds, and the squares of xi's numerator and denominator for this shard.
     """
-    assert shard.sparse is not None
-    # Every sender joins these all-reduces, even if its own accumulator is not finite.
-    yield from feedback.prefetch_full_accumulator()
-    accumulator, _ = feedback.dense_accumulator()
-    total = accumulator.copy()
+    shard, feedback, _ = current.own
+    feedback.compute_accumulator(current.kernels)
     # The accumulator without the old residual is this step's lr * d.
-    fresh = total - feedback.decay * torch.as_tensor(feedback.residual_N).cpu().numpy()
-    for vector in (total, fresh):
-        comm.allreduce(vector)
-    outcome = yield from exchange
-    error = np.zeros_like(total)
-    if outcome.finite:
-        weights = feedback.weights
-        if weights:
-            weights = replace(weights, factors_F=weights.factors_F.cpu())
-        best = selector.select_topk(total, shard.k, weights=weights)
-        error[best.indices_K] = best.values_K
-        for indices, values in shard.sparse.results(step, bucket):
-            error[indices] -= values
-    return outcome, float(np.dot(error, error)), float(np.dot(fresh, fresh))
+    own_2N = torch.stack([feedback.acc_N, feedback.acc_N - feedback.decay * feedback.residual_N])
+    total_N, fresh_N = yield from download(own_2N)
+    # Every sender joins these all-reduces, even if its own accumulator is not finite.
+    for vector_N in (total_N, fresh_N):
+        senders.phase_comms[-1].allreduce(vector_N)
+    results_RB = yield from rounds
+    error_N = torch.zeros_like(feedback.acc_N)
+    if current.finite:
+        exact_N = upload(total_N, error_N.device)
+        scores_N = current.weights.to_tensor() * exact_N if current.weights else exact_N
+        best_K = find_topk_indices(scores_N, shard.k)
+        error_N[best_K] = exact_N[best_K]
+        current.kernels.write_sum(error_N, [(results_RB, shard.formats[1])], subtracts=True)
+    errors_N = error_N.cpu().numpy()
+    return results_RB, (float(np.dot(errors_N, errors_N)), float(np.dot(fresh_N, fresh_N)))

@@ -75,8 +75,7 @@ class GpuDenseSums:
         self._counts_bytes = False
         for size in sorted({bucket.stop - bucket.start for bucket in buckets}):
             zeros_N = grads_P.new_zeros(size)
-            if work := self._start_reduce_scatter(zeros_N):
-                work.wait()
+            self.sum_in_node(zeros_N)
             self.all_gather_in_node(zeros_N)
             self.all_reduce_shards(zeros_N)
         self._counts_bytes = True
@@ -105,6 +104,11 @@ class GpuDenseSums:
         """Make the current stream wait for a bucket's sum over the node, starting it if needed."""
         self.start_sum_in_node(bucket)
         if work := self._works[bucket]:
+            work.wait()
+
+    def sum_in_node(self, vector_N: Tensor) -> None:
+        """Sum this rank's shard of any vector over the node. The rest becomes undefined."""
+        if work := self._start_reduce_scatter(vector_N):
             work.wait()
 
     def end_step(self) -> None:

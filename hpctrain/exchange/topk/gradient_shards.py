@@ -1,7 +1,7 @@
 """Assigns gradient shards to ranks for top-k, and owns their shared memory and residuals.
 
 Each bucket is split into shards, one for each rank of the smallest sender (`exchange/senders.py`).
-On both devices, a shard's messages arrive in shared memory, where all ranks of the sender read
+A shard's messages arrive in shared memory, where all ranks of the sender read
 them. Each rank's part of that memory holds:
 
     its gradient (on CPUs) | a row of statistics per bucket | an inbox and a residual per bucket
@@ -13,62 +13,67 @@ the other ranks read them, for `TopkExchange.shift_parameters`.
 from __future__ import annotations
 
 import math
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import chain
-from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import numpy as np
 import torch
+from torch import Tensor
 
-from hpctrain.compress.int4.levels import CHUNK, CODE_BYTES, SCALE_BYTES
-from hpctrain.compress.numba_fallback import ChosenKernel
+from hpctrain.compress.residual_buffers import allocate_zeros
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.error_feedback import ErrorFeedback
+from hpctrain.compress.topk.kernels import TopkKernels
+from hpctrain.compress.topk.message_format import MessageFormat
+from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.errors import ConfigError
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
-from hpctrain.exchange.topk.disjoint_partition_topk import DisjointPartitionTopk
 from hpctrain.exchange.topk.node_defaults import with_largest_defaults
-from hpctrain.exchange.topk.slice_leaders import SliceLeaders
-from hpctrain.exchange.topk.sparse_allgather import SparseAllgather
-from hpctrain.exchange.topk.sparse_collective import CombinedHeader, SparseCollective
-from hpctrain.exchange.topk.sparse_reduce_scatter import SparseReduceScatter
+from hpctrain.exchange.topk.partial_sums import PartialSums
+from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
-from hpctrain.transport.bundled_transfers import DenseRoute
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator, SharedMemoryWindow
+from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
+from hpctrain.transport.routes import Route
 
 if TYPE_CHECKING:
     from hpctrain.exchange.config import TopkSettings
 
-KINDS: dict[str, type[SparseCollective]] = {
-    "gather": SparseAllgather,
-    "exclusive": DisjointPartitionTopk,
-    "owner": SparseReduceScatter,
-}
-"""The sparse collectives, by the value of `exchange.algorithm`."""
-MessageSizes = type[SparseCollective] | SliceLeaders
-"""Provides `inbox_bytes` and `sent_bytes`, with or without routing through groups of nodes."""
 BucketMode = Literal["sparse", "dense", "quantized"]
 """How a step sums a bucket: by top-k, in float32, or in the 4 bits of `dense_start.py`."""
-_STATS_COLUMNS = 6
-"""A row of statistics holds the three fields of `CombinedHeader`, the squared numerator and
-denominator of the constant xi (`convergence_monitor.py`), and the gradient's squared norm.
-"""
-_PROPOSED_K_COLUMN = 2
-_GRAD_SQ_COLUMN = 5
-
 _FLOAT32_BYTES = 4
 _FLOAT64_BYTES = 8
-_INT4_SHARE = (SCALE_BYTES + CODE_BYTES) / (CHUNK * _FLOAT32_BYTES)
-"""The bytes of a quantized vector, as a share of its bytes in float32."""
-_BFLOAT16_SHARE = 0.5
 _CACHE_LINE_BYTES = 64
+_MAX_SHARD = (1 << 32) - 1
+"""The most elements that top-k selects from at once, because its indices have 32 bits."""
+
+
+class ShardOutcome(NamedTuple):
+    """What the sum of a shard has shown. It is identical on all senders."""
+
+    finite: bool = True
+    residual_sq: float = 0.0
+    """The sum of the senders' squared residual norms."""
+    proposed_k: float = 0.0
+    """The mean of the k that the senders propose for the next step; 0 without tuning."""
+    error_sq: float = 0.0
+    update_sq: float = 0.0
+    """The squared numerator and denominator of xi (`convergence_monitor.py`), if it is measured."""
+
+
+# A row of statistics holds a `ShardOutcome`, the gradient's squared norm, and in the first row, 1
+# if the low-rank factors have inf or NaN.
+_PROPOSED_K_COLUMN = ShardOutcome._fields.index("proposed_k")
+_GRAD_SQ_COLUMN = len(ShardOutcome._fields)
+_OVERFLOW_COLUMN = _GRAD_SQ_COLUMN + 1
+_STATS_COLUMNS = _OVERFLOW_COLUMN + 1
 
 
 class NodeSharedMemory:
@@ -144,51 +149,24 @@ class GradientShard:
     """The host buffer for the result of a dense all-reduce. On CPUs it is the inbox if the shard is
     always dense, and otherwise the gradient of the shard's rank.
     """
-    sparse: SparseCollective | None
-    """The shard's sparse collective; None if the shard is always dense."""
+    device_sum_N: Tensor
+    """The gradient that the shard's rank reads. A quantized sum, or one over NCCL, replaces it."""
     k: int = 0
     """Number of elements that each sender sends in this step, unless the step is dense."""
-
-    def set_topk_count(self, count: int) -> None:
-        """Set k, how many elements top-k sends per step; it must be equal on all ranks. Local."""
-        if self.sparse is not None and count != self.k:
-            self.sparse.set_count(count)
-            self.k = count
-
-    def dense_allreduce(
-        self, feedback: AnyErrorFeedback, comm: Communicator, route: DenseRoute | None
-    ) -> Generator[AsyncOpHandle, None, CombinedHeader]:
-        """All-reduce this part of the error-corrected gradient without sparsifying it. Collective.
-
-        The sum runs over the senders, the nodes or ranks that otherwise select top-k.
-
-        This is used for small parameters, during warm-up, and with a single sender:
-
-            sent_m = acc_m;  residual_m = 0;  update = sum over senders m of acc_m
-
-        It includes any residual that earlier sparse collectives left with the sender. The sum
-        replaces acc, where the sender's ranks read it. Each sender sends 2 (M - 1) / M x 4 n bytes
-        (a ring in float32). Without a `route`, the call blocks, because the non-blocking reductions
-        of MPI libraries are slow.
-        """
-        total, finite = feedback.dense_accumulator()
-        if self.sparse is not None:
-            self.sparse.flush_unforwarded_sums(total)
-        if comm.size > 1:
-            if route:
-                yield from route.allreduce(total)
-            else:
-                comm.allreduce(total)
-            finite = bool(np.isfinite(total).all())
-        feedback.copy_accumulator_to_shm()
-        return CombinedHeader(finite)
+    weights: SelectionWeights | None = None
+    """The factors on the values in a message."""
+    formats: tuple[MessageFormat, MessageFormat] = field(init=False)
+    """The result of `SparseCollective.make_formats` for that k."""
+    results_RB: np.ndarray = field(init=False)
+    """The part of the inbox that holds a sparse step's last messages."""
 
 
 class OwnShard(NamedTuple):
-    """A shard that this rank works on, with its residual and its momentum."""
+    """A shard that this rank works on, with its two residuals."""
 
     shard: GradientShard
-    feedback: AnyErrorFeedback
+    feedback: ErrorFeedback
+    partial_sums: PartialSums
 
 
 def _align_to_cache_line(nbytes: int) -> int:
@@ -197,23 +175,21 @@ def _align_to_cache_line(nbytes: int) -> int:
     return nbytes + padding
 
 
-def _ring_allreduce_bytes(n: int, n_senders: int) -> float:
+def ring_allreduce_bytes(n: int, n_senders: int) -> float:
     """Return the bytes that each sender sends in a ring all-reduce of n float32 elements."""
     return 2 * _FLOAT32_BYTES * n * (n_senders - 1) / n_senders
 
 
-def make_density_warmup(config: TopkSettings, sizes: MessageSizes, senders: int) -> DensityWarmup:
-    """Create the schedule that gradually lowers the fraction of elements that top-k sends. Local.
-
-    `senders` is the number of nodes or ranks that take part.
-    """
+def make_density_warmup(config: TopkSettings, collective: SparseCollective) -> DensityWarmup:
+    """Create the schedule that gradually lowers the fraction of elements that top-k sends."""
+    senders = collective.n_senders
 
     def bytes_relative_to_dense(density: float) -> float:
         if senders <= 1:
             return 0.0
         n = 1_000_000  # any length will do, because it cancels out
-        sparse_bytes = density * sizes.sent_bytes(senders, config.coding, n)
-        return sparse_bytes / _ring_allreduce_bytes(n, senders)
+        sparse_bytes = density * collective.sent_bytes(config.coding, n)
+        return sparse_bytes / ring_allreduce_bytes(n, senders)
 
     return DensityWarmup(config.density, config.warmup_steps, bytes_relative_to_dense)
 
@@ -231,21 +207,19 @@ class TopkStepStats:
     """The convergence constant of `convergence_monitor.py`; NaN if it was not measured."""
 
 
-class GradientShards(ABC):
+class GradientShards:
     """The model's gradient, split among a sender's ranks, with the residuals and shared memory.
 
-    `CpuShards` and `GpuShards` complete it. Construction is collective.
+    Construction is collective. It moves a CPU model's gradients into the node's shared memory.
 
     Args:
         config: The [exchange] section.
         context: The model, the ranks and the optimizer settings.
         buckets: The buckets in index order.
         senders: The nodes or ranks that select elements.
-        leaders: The routes through multi-leader groups; None for a flat exchange.
+        collective: The way of the sparse messages.
+        kernels: The implementation of the arithmetic.
     """
-
-    _shares_vectors: ClassVar[bool]
-    """True if gradients, dense sums and residuals may lie in shared memory, as on CPUs."""
 
     def __init__(
         self,
@@ -253,13 +227,16 @@ class GradientShards(ABC):
         context: ExchangeContext,
         buckets: Sequence[GradientBucket],
         senders: Senders,
-        leaders: SliceLeaders | None,
+        collective: SparseCollective,
+        kernels: TopkKernels,
     ) -> None:
         self.senders = senders
-        self._leaders = leaders
-        self.kind = config.choose_collective(leaders.n_groups if leaders else senders.count)
-        self.sizes: MessageSizes = leaders or KINDS[self.kind]
-        self.warmup = make_density_warmup(config, self.sizes, senders.count)
+        self.collective = collective
+        self.kernels = kernels
+        self.route = collective.plan_route(senders.bundling, gathers=collective.gathers)
+        self._shares_vectors = context.on_host
+        """True if gradients, dense sums and residuals may lie in shared memory."""
+        self.warmup = make_density_warmup(config, collective)
         """The warm-up schedule of the density."""
         self.config = config
         """The settings, which include those that top-k has chosen after `use_settings`."""
@@ -294,10 +271,11 @@ class GradientShards(ABC):
         ]
         """The (buckets, columns) statistics of each rank that has a shard."""
 
-        max_numel = max((layout.numel for layout in all_layouts), default=0)
-        self.selector = TopkSelector(max(max_numel, 1), kernel=self._prepare_device())
-        self._traffic: tuple[object, dict[str, float]] = (None, {})
-        """The last result of `_count_traffic`, with the choices that it depends on."""
+        if self._shares_vectors:
+            # Backward then writes straight into the memory that the node's other ranks read.
+            self._flat.place_gradients(self._gradient_of(senders.intra_comm.rank), is_zero=True)
+        self.selects = any(layout.max_k for layout in all_layouts)
+        """False if every step is dense, as on a single node."""
         self.by_bucket: list[list[GradientShard]] = []
         """All shards of each bucket, since every rank applies the results of every shard."""
         for layouts in layouts_by_bucket:
@@ -307,62 +285,53 @@ class GradientShards(ABC):
         """This rank's shard of each bucket; empty if the node has more ranks than shards."""
         if senders.shard_id is not None:
             for bucket, shards in enumerate(self.by_bucket):
-                shard = shards[senders.shard_id]
-                self.own[bucket] = OwnShard(shard, self._build_error_feedback(shard))
+                self.own[bucket] = self._build_own_shard(shards[senders.shard_id])
 
-    @abstractmethod
-    def iter_residuals(self) -> Iterator[tuple[slice, torch.Tensor]]:
-        """Yield each residual of this sender with the slice of the flat gradient that it covers.
+    @cached_property
+    def owner_route(self) -> Route:
+        """The hops of the dense start."""
+        return self.collective.plan_route(self.senders.bundling, gathers=False)
 
-        The residuals may be live memory. Collective over the sender's ranks.
+    def set_count(self, shard: GradientShard, k: int) -> None:
+        """Set how many elements each sender sends; it must be equal on all ranks. Local."""
+        if not shard.layout.max_k or k == shard.k:
+            return
+        collective = self.collective
+        shard.k = k
+        shard.formats = collective.make_formats(shard.layout.numel, k, self._coding, shard.weights)
+        shape = collective.n_parts * collective.n_summands, shard.formats[1].nbytes
+        shard.results_RB = shard.inbox[: math.prod(shape)].reshape(shape)
+
+    def read_shared_residuals(self) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the node's live residuals in shared memory, with their slices of the model.
+
+        Collective over the sender's ranks.
         """
-
-    @abstractmethod
-    def _prepare_device(self) -> ChosenKernel:
-        """Get ready to build the shards, and return the implementation of the host's kernels."""
-
-    @abstractmethod
-    def _dense_sum_buffer(self, layout: ShardLayout, shard_id: int) -> np.ndarray:
-        """Return `GradientShard.sum_N`."""
-
-    @abstractmethod
-    def _build_collective(self, n: int, inbox: np.ndarray, me: int | None) -> SparseCollective:
-        """Create a shard's sparse collective; see `SparseCollective` for the arguments."""
-
-    @abstractmethod
-    def _build_error_feedback(self, shard: GradientShard) -> AnyErrorFeedback:
-        """Create the residual and the optimizer state of one of this rank's shards."""
-
-    @abstractmethod
-    def _squared_shard_norms(self) -> list[float]:
-        """Return the squared norm of this rank's shard of each bucket."""
-
-    @abstractmethod
-    def dense_sum(self, shard: GradientShard) -> torch.Tensor:
-        """Return the (N,) vector on the model's device that takes a shard's quantized sum."""
+        self.memory.fence()  # the other ranks must have committed their residuals
+        for shard in chain.from_iterable(self.by_bucket):
+            layout = shard.layout
+            if layout.max_k:  # an always dense shard has no residual
+                residual_N = self._shared_floats(shard.shard_id, layout.residual)
+                yield slice(layout.start, layout.stop), residual_N
 
     def use_settings(
         self, config: TopkSettings, find_weights: Callable[[ShardLayout], SelectionWeights | None]
     ) -> None:
-        """Change the density and the formats of the built-in collectives. Local.
+        """Change the density and the formats of the messages. Local.
 
         `find_weights` returns a shard's selection weights. Each shard's k must then be set again.
         """
         self.config = config
         self._coding = config.coding
-        self._traffic = (None, {})
         for shard in chain.from_iterable(self.by_bucket):
-            if shard.sparse is not None:
-                weights = find_weights(shard.layout) if config.values == "log4" else None
-                shard.sparse.set_format(self._coding, weights, self.selector.kernel)
-                shard.k = 0
+            shard.weights = find_weights(shard.layout) if config.values == "log4" else None
+            shard.k = 0
 
-    def iter_objects_with_residual(self) -> Iterator[AnyErrorFeedback | SparseCollective]:
+    def iter_objects_with_residual(self) -> Iterator[ErrorFeedback | PartialSums]:
         """Yield this rank's objects that store unsent gradient values, for a rollback. Local."""
-        for shard, feedback in self.own.values():
+        for _, feedback, partial_sums in self.own.values():
             yield feedback
-            if shard.sparse is not None:
-                yield shard.sparse
+            yield partial_sums
 
     def increment_adam_step_counts(self, unreached: Sequence[int]) -> None:
         """Count one optimizer update for every parameter except the unused ones. Local."""
@@ -378,7 +347,8 @@ class GradientShards(ABC):
         if self.clip_norm is None:
             return 1.0
         if self.own:
-            self._own_stats[:, _GRAD_SQ_COLUMN] = self._squared_shard_norms()
+            squares = torch.stack([own.feedback.grad_norm_sq() for own in self.own.values()])
+            self._own_stats[:, _GRAD_SQ_COLUMN] = squares.tolist()  # the one wait for a GPU
         self.memory.fence()  # all ranks have written their norms
         norm = math.sqrt(sum([float(table[:, _GRAD_SQ_COLUMN].sum()) for table in self._stats]))
         # The norm of the global sum is not known yet. M independent gradients of this norm add up
@@ -390,87 +360,28 @@ class GradientShards(ABC):
     def _own_stats(self) -> np.ndarray:
         return self._stats[self.senders.intra_comm.rank]
 
-    def write_shard_stats(self, bucket: int, outcome: CombinedHeader, xi: Sequence[float]) -> None:
-        """Write this rank's top-k statistics of one gradient bucket to shared memory. Local.
+    def write_outcome(self, bucket: int, outcome: ShardOutcome) -> None:
+        """Tell the node's other ranks the outcome of this rank's shard of a bucket. Local."""
+        self._own_stats[bucket, :_GRAD_SQ_COLUMN] = outcome
 
-        The node's other ranks read them there, such as whether all values were finite.
+    def note_factors(self, *, finite: bool) -> None:
+        """Tell the node's other ranks if this rank's slice of the summed factors is finite."""
+        self._own_stats[0, _OVERFLOW_COLUMN] = not finite
 
-        Args:
-            bucket: The bucket index.
-            outcome: The combined headers of the shard's messages.
-            xi: The squares of xi's numerator and denominator.
-        """
-        row = (outcome.finite, outcome.residual_sq, outcome.proposed_k, *xi)
-        self._own_stats[bucket, :_GRAD_SQ_COLUMN] = row
-
-    def read_combined_stats(self) -> TopkStepStats:
+    def read_combined_stats(self, *, has_factors: bool) -> TopkStepStats:
         """Combine the top-k statistics that the node's ranks wrote to shared memory. Local.
 
         After a memory fence, the result is identical on all ranks that share the memory.
         """
         stats = np.array(self._stats)
         n_shards, n_buckets, _ = stats.shape
-        n_finite, residual_sq, _, error_sq, update_sq, _ = stats.sum(axis=(0, 1))
+        n_finite, residual_sq, _, error_sq, update_sq, _, n_overflows = stats.sum(axis=(0, 1))
         return TopkStepStats(
-            finite=bool(n_finite == n_shards * n_buckets),
+            finite=bool(n_finite == n_shards * n_buckets and not (has_factors and n_overflows)),
             residual_sq=float(residual_sq),
             proposed_k=stats[:, :, _PROPOSED_K_COLUMN].T,
             xi=math.sqrt(error_sq / update_sq) if update_sq else math.nan,
         )
-
-    def topk_metrics(
-        self, modes: Sequence[BucketMode], n_factors: int, report: TopkStepStats
-    ) -> dict[str, float]:
-        """Return this step's top-k metrics for metrics.jsonl. Local.
-
-        They are the fraction of elements sent, the bytes sent, the norm of the error-feedback
-        residuals, and the convergence constant xi.
-
-        Args:
-            modes: How each bucket was summed.
-            n_factors: The number of elements in the low-rank factors.
-            report: The result of `read_combined_stats`.
-        """
-        counts = [shard.k for shards in self.by_bucket for shard in shards]
-        choices = tuple(modes), n_factors, counts
-        if choices != self._traffic[0]:
-            self._traffic = choices, self._count_traffic(modes, n_factors)
-        metrics = dict(self._traffic[1])
-        # NaN marks a value that this step did not measure.
-        if not math.isnan(report.residual_sq):
-            metrics["residual_norm"] = math.sqrt(report.residual_sq)
-        if not math.isnan(report.xi):
-            metrics["xi"] = report.xi
-        return metrics
-
-    def _count_traffic(self, modes: Sequence[BucketMode], n_factors: int) -> dict[str, float]:
-        n_senders = self.senders.count
-        sent_elements = 0
-        between_groups = 0
-        sent_bytes = _BFLOAT16_SHARE * _ring_allreduce_bytes(n_factors, n_senders)
-        if self._leaders:
-            nbytes = self._leaders.bytes_between_groups(n_factors, n_senders, self._coding, 0)
-            between_groups += round(_BFLOAT16_SHARE * nbytes)
-        for shards, mode in zip(self.by_bucket, modes, strict=True):
-            dense = mode != "sparse"
-            share = _INT4_SHARE if mode == "quantized" else 1
-            for shard in shards:
-                if dense:
-                    sent_elements += shard.layout.numel
-                    sent_bytes += share * _ring_allreduce_bytes(shard.layout.numel, n_senders)
-                else:
-                    sent_elements += shard.k
-                    sent_bytes += self.sizes.sent_bytes(n_senders, self._coding, shard.k)
-                if self._leaders:
-                    nbytes = self._leaders.bytes_between_groups(
-                        shard.layout.numel, n_senders, self._coding, 0 if dense else shard.k
-                    )
-                    between_groups += round(share * nbytes)
-
-        metrics = {"density": sent_elements / self._flat.n_params, "bytes_formula": sent_bytes}
-        if self._leaders:
-            metrics["bytes_between_groups"] = between_groups
-        return metrics
 
     def describe_algorithm(self, *, uses_nccl: bool) -> str:
         """Describe the top-k algorithm, its density and its encoding in one log line. Local."""
@@ -485,7 +396,8 @@ class GradientShards(ABC):
             return f"one node: everything is summed {how}"
 
         sender = "node" if self.senders.by_node else "rank"
-        text = f"{self.kind} of {config.density:.3g} of the elements per {sender}"
+        kind = config.choose_collective(self.collective.n_groups)
+        text = f"{kind} of {config.density:.3g} of the elements per {sender}"
         text += f", {config.index} and {config.values}"
         if config.low_rank:
             text += f", with a low-rank part of rank {config.low_rank}"
@@ -498,6 +410,9 @@ class GradientShards(ABC):
 
     def close(self) -> None:
         """Free the node's shared memory. Collective over the ranks that share it."""
+        if self._shares_vectors:
+            zeros_P = allocate_zeros(self._flat.n_params, self._flat.device)
+            self._flat.place_gradients(zeros_P, is_zero=True)
         # These hold views of the shared memory, so clear them before it is freed.
         self.by_bucket = []
         self.own = {}
@@ -537,12 +452,18 @@ class GradientShards(ABC):
     def _place_shard(self, n: int, max_k: int, offset: int) -> tuple[slice, slice]:
         """Return the byte ranges of the inbox and the residual of a shard of n elements."""
         vector_bytes = _FLOAT32_BYTES * n if self._shares_vectors else 0
+        if max_k and n > _MAX_SHARD:
+            raise ConfigError(
+                f"top-k selects from at most {_MAX_SHARD:,} elements at once, but a rank's share "
+                f"of one bucket has {n:,}. Start more ranks on each node, or split the largest "
+                "parameter"
+            )
         if max_k:
-            inbox_bytes = self.sizes.inbox_bytes(n, self.senders.count, self._coding, max_k)
+            inbox_bytes = self.collective.inbox_bytes(n, max_k, self._coding)
             # Whether the run has the defaults for many nodes is known only after construction.
             largest = with_largest_defaults(self.config)
             k = largest.count(n, largest.density)
-            for_defaults = self.sizes.inbox_bytes(n, self.senders.count, largest.coding, k)
+            for_defaults = self.collective.inbox_bytes(n, k, largest.coding)
             inbox_bytes = max(inbox_bytes, for_defaults)
             residual_bytes = vector_bytes if self.adam else 0
         else:
@@ -555,18 +476,50 @@ class GradientShards(ABC):
     def _build_shard(self, layout: ShardLayout, shard_id: int) -> GradientShard:
         """Create a shard. Another rank's shard gets only the buffers for reading its results."""
         inbox = self.memory.slices[shard_id][layout.inbox]
-        sparse = None
-        if layout.max_k:
-            me = self.senders.inter_comm.rank if shard_id == self.senders.shard_id else None
-            sparse = self._build_collective(layout.numel, inbox, me)
-        sum_N = self._dense_sum_buffer(layout, shard_id)
-        return GradientShard(layout, shard_id, inbox, sum_N, sparse)
+        gradient_N = self._gradient_of(shard_id)[layout.start : layout.stop]
+        if not self._shares_vectors:
+            # `np.empty` uses no physical memory until an all-reduce on the host writes to it.
+            sum_N = np.empty(layout.numel if shard_id == self.senders.shard_id else 0, np.float32)
+        elif layout.max_k:  # the inbox is sized for sparse messages
+            sum_N = gradient_N.numpy()
+        else:
+            sum_N = inbox.view(np.float32)
+        return GradientShard(layout, shard_id, inbox, sum_N, gradient_N)
 
-    def _decayed_parameters(self, layout: ShardLayout) -> torch.Tensor:
-        """Return a shard's parameters if weight decay reads them, and else an empty tensor."""
-        if self._rule.weight_decay:
-            return self._flat.params_P[layout.start : layout.stop]
-        return self._flat.grads_P.new_empty(0)  # a bfloat16 model has no vector of parameters
+    def _build_own_shard(self, shard: GradientShard) -> OwnShard:
+        """Create the residuals and the optimizer state of one of this rank's shards."""
+        layout = shard.layout
+        region = slice(layout.start, layout.stop)
+        gradient_N = shard.device_sum_N
+        peer_grads = []
+        # Horovod and NCCL give every rank the node's sum.
+        if self._shares_vectors and self.config.dense_backend != "horovod":
+            peers = [r for r in range(self.senders.intra_comm.size) if r != shard.shard_id]
+            peer_grads = [self._gradient_of(rank)[region] for rank in peers]
+        dense_N = None
+        if not layout.max_k:
+            dense_N = torch.from_numpy(shard.sum_N) if self._shares_vectors else gradient_N
+        residual_N = None
+        if layout.residual.stop > layout.residual.start:
+            residual_N = self._shared_floats(shard.shard_id, layout.residual)
+        # A bfloat16 model has no vector of parameters.
+        params_N = self._flat.params_P[region] if self._rule.weight_decay else gradient_N[:0]
+        moment = self._create_adam_second_moment(layout)
+        feedback = ErrorFeedback(
+            self._rule, gradient_N, peer_grads, params_N, dense_N, moment, residual_N
+        )
+        partition = BlockCyclicPartition(layout.numel, self.collective.n_parts)
+        parts = self.route.summed_parts if layout.max_k else ()
+        return OwnShard(shard, feedback, PartialSums(partition, parts, gradient_N.device))
+
+    def _shared_floats(self, rank: int, byte_range: slice) -> Tensor:
+        return torch.from_numpy(self.memory.slices[rank][byte_range].view(np.float32))
+
+    def _gradient_of(self, rank: int) -> Tensor:
+        """Return the (P,) flat gradient of one of the node's ranks, or on a GPU, this rank's."""
+        if not self._shares_vectors:
+            return self._flat.grads_P
+        return self._shared_floats(rank, slice(self._flat.n_params * _FLOAT32_BYTES))
 
     def _create_adam_second_moment(self, layout: ShardLayout) -> AdamSecondMoment | None:
         """Create a shard's second moment, if AdamW is applied before the selection."""

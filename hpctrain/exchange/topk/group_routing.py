@@ -1,7 +1,7 @@
 """Decides whether top-k routes its messages through the groups of nodes in `topology.groups`.
 
 In each group, one node (the slice leader) sums a slice of the gradient and exchanges it with the
-other groups; see `slice_leaders.py`. An exchange without such routing is called flat.
+other groups; see `sparse_collective.py`. An exchange without such routing is called flat.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk.slice_leaders import SliceLeaders
+from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.state import State
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 from hpctrain.transport.network_hierarchy import GROUPS_CHECKSUM_KEY, checksum_groups
@@ -29,15 +29,23 @@ class GroupRouting:
         config: The [exchange] section.
         context: The ranks and their groups.
         senders: The nodes or ranks that select elements. They are the groups' members.
+        kind: The class of the collective, if the exchange is flat.
 
     Attributes:
-        leaders: The routes; None if the exchange is flat.
+        collective: The way of the sparse messages.
         note: Names the groups, or says why the exchange is flat. Empty if none were asked for.
         counters: Identify the groups in a checkpoint.
     """
 
-    def __init__(self, config: TopkSettings, context: ExchangeContext, senders: Senders) -> None:
-        self.leaders: SliceLeaders | None = None
+    def __init__(
+        self,
+        config: TopkSettings,
+        context: ExchangeContext,
+        senders: Senders,
+        kind: type[SparseCollective] = SparseCollective,
+    ) -> None:
+        gathers = config.choose_collective(senders.count) != "owner"
+        self.collective = kind(senders.count, senders.count, gathers)
         self.note = ""
         self.counters: dict[str, int] = {}
         scopes = context.scopes
@@ -75,7 +83,7 @@ class GroupRouting:
             comm = senders.phase_comms[0]
             routes = HostRoutes(comm, labels_to_dense_ids(comm.allgather_json(group)))
         gathers = config.choose_collective(len(sizes)) == "gather"
-        self.leaders = SliceLeaders(len(sizes), gathers, routes)
+        self.collective = SparseCollective(senders.count, len(sizes), gathers, routes)
 
     def warn_if_regrouped(self, saved: State) -> None:
         """Tell the user once if a checkpoint was written with other groups. Local."""

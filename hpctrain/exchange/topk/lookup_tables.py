@@ -14,14 +14,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from hpctrain.compress.topk.matrices import COLUMNS, ROWS
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.communicator import Communicator
 
 OBSERVED_STEPS = (0, 10, 100)
 """The later steps find a table whose first gradient is zero, as behind a head of zeros."""
-ROWS = 1
-COLUMNS = 2
-"""Where a table has the weights of one input. Checkpoints store these numbers."""
 _MIN_UNTOUCHED_ROWS = 0.1
 """A padded vocabulary has a smaller share of untouched rows than this."""
 _MIN_UNTOUCHED_COLUMNS = 0.8

@@ -24,17 +24,16 @@ def pack_state(shards: GradientShards) -> dict[str, Placed]:
     spans: list[StridedRange] = []
     owner_residuals: list[torch.Tensor] = []
     owner_spans: list[StridedRange] = []
-    for shard, feedback in shards.own.values():
+    for shard, feedback, partial_sums in shards.own.values():
         residual, velocity = feedback.residual_and_momentum()
         spans.append(StridedRange.contiguous(shard.layout.start, shard.layout.stop))
         residuals.append(residual)
         velocities.append(velocity)
         if feedback.second_moment:
             second_moments.append(feedback.second_moment.exp_avg_sq_N)
-        if shard.sparse is not None:
-            pending, pending_spans = shard.sparse.unforwarded_sums(shard.layout.start)
-            owner_residuals.append(torch.as_tensor(pending, device=residual.device))
-            owner_spans.extend(pending_spans)
+        pending = partial_sums.for_checkpoint(shard.layout.start)
+        owner_spans.extend(pending)
+        owner_residuals.extend(pending.values())
 
     index = shards.senders.index
     count = shards.senders.count
@@ -66,7 +65,7 @@ def unpack_state(shards: GradientShards, state: State, *, norm_tracked: bool) ->
         shards.step_counts[:] = state.tensors["updates"].tensor.numpy()
 
     start = 0
-    for shard, feedback in shards.own.values():
+    for shard, feedback, _ in shards.own.values():
         region = slice(start, start + shard.layout.numel)
         _, live_velocity = feedback.residual_and_momentum()
         velocity_N = velocities.tensor[region] if velocities and len(live_velocity) else None
@@ -77,24 +76,24 @@ def unpack_state(shards: GradientShards, state: State, *, norm_tracked: bool) ->
             feedback.second_moment.exp_avg_sq_N.copy_(state.tensors["squares"].tensor[region])
         start = region.stop
 
-    # The sparse collectives' own residuals follow in the same vector.
-    for shard, _ in shards.own.values():
-        if shard.sparse is not None:
-            start += shard.sparse.load_unforwarded_sums(residuals[start:])
+    # The partial sums follow in the same vector.
+    for own in shards.own.values():
+        for sums_N in own.partial_sums.list_current():
+            sums_N.copy_(residuals[start : start + len(sums_N)])
+            start += len(sums_N)
 
 
 def scale_state(shards: GradientShards, factor: float, *, norm_tracked: bool) -> None:
     """Multiply the live vectors of `pack_state` by `factor`, if there is no rollback snapshot."""
-    for shard, feedback in shards.own.values():
+    for _, feedback, partial_sums in shards.own.values():
         residual_N, velocity_N = feedback.residual_and_momentum()
         feedback.load_residual_and_momentum(
             residual_N.mul_(factor), velocity_N.mul_(factor), norm_tracked=norm_tracked
         )
         if feedback.second_moment:
             feedback.second_moment.exp_avg_sq_N.mul_(factor)
-        if shard.sparse is not None:
-            pending, _ = shard.sparse.unforwarded_sums(shard.layout.start)
-            shard.sparse.load_unforwarded_sums(torch.as_tensor(pending) * factor)
+        for sums_N in partial_sums.list_current():
+            sums_N.mul_(factor)
 
 
 def _concatenate(parts: list[torch.Tensor]) -> torch.Tensor:

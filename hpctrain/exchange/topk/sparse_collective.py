@@ -1,220 +1,117 @@
-"""The base class of top-k's sparse collectives, what they get in a step, and what they return."""
+"""Describes how top-k's messages travel between the senders, and how large they are.
+
+"gather" (Alistarh et al. 2018, arXiv 1809.10505): every sender sends its k elements to all others.
+Up to M k elements change. For two senders, no collective sends less.
+
+"owner": a shard is cut into one part for each sender, its owner. The owner adds what it receives to
+a second residual (`partial_sums.py`), and sends the k / M largest sums to all. So k elements
+change, and each sender sends about 2 k (M - 1) / M. The two phases are those of SparCML's split
+all-gather (Renggli et al. 2019, arXiv 1802.08021) and of Ok-Topk (Li, Hoefler 2022, arXiv
+2201.07598, section 3). Differences: a residual at the owner instead of a global threshold,
+block-cyclic instead of balanced regions, and constant message sizes.
+
+With groups of nodes, one node of each group (the part's leader) first sums the group's elements and
+selects k / M of them, so a group sends k elements however many nodes it has. "gather" or "owner"
+then runs between the leaders. An owner leads its part in its own group, so one residual serves both
+selections. SparDL (arXiv 2304.00737) also selects again from partial sums.
+
+Shapes: M senders, G groups, R messages of B bytes.
+"""
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Generator, Iterator, Sequence
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 import torch
-from torch import Tensor
 
-from hpctrain.compress.numba_fallback import ChosenKernel
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
-from hpctrain.compress.topk.select import NO_ENTRIES, SparseEntries, TopkSelector
+from hpctrain.compress.topk.message_format import MessageFormat
+from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.compress.topk.sparse_codec import (
-    SparseEncoding,
-    SparseMessageHeader,
-    seal_messages,
-    sum_headers,
-    validate_messages,
-)
-from hpctrain.state import StridedRange
-from hpctrain.transport.communicator import AsyncOpHandle, Communicator
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
+from hpctrain.transport.bundled_transfers import BundlingCommunicator
+from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
+from hpctrain.transport.routes import Messages, Route, plan_flat_route, plan_leader_route
 
 
 @dataclass(frozen=True)
-class CombinedHeader:
-    """A summary of the headers of all nodes' top-k messages, such as whether all were finite.
+class SparseCollective:
+    """The algorithm that all shards of an exchange use. All methods are local."""
 
-    It covers one gradient shard, and is identical on all nodes.
-    """
+    n_senders: int
+    n_groups: int
+    """Equal to `n_senders` if there are no leaders."""
+    gathers: bool
+    """True for "gather" between the groups, and False for "owner"."""
+    leaders: HostRoutes | None = None
+    """This rank's hops through the leaders; None without them, and on a rank without a shard."""
 
-    finite: bool = True
-    residual_sq: float = 0.0
-    """Sum over senders of their residuals' squared norms."""
-    proposed_k: float = 0.0
-    """Mean over senders of the k that they propose for the next step; 0 without tuning."""
+    own_rounds: ClassVar[Callable[..., Messages] | None] = None
+    """Takes a `ShardStep` and the `Senders`, and replaces the loop over hops in a subclass."""
 
+    @property
+    def has_leaders(self) -> bool:
+        """True if the messages pass through groups of nodes."""
+        return self.n_groups < self.n_senders
 
-SparseTask = Generator[AsyncOpHandle, None, CombinedHeader]
-"""A running collective, which yields the handles to wait on and returns the combined header."""
+    @property
+    def n_parts(self) -> int:
+        """The number of parts of a shard."""
+        return 1 if self.gathers and not self.has_leaders else self.n_senders
 
+    @property
+    def n_summands(self) -> int:
+        """The number of messages that every sender applies to a part."""
+        return self.n_groups if self.gathers else 1
 
-@dataclass
-class ShardStep:
-    """What a collective needs for one shard in one step. It also writes and checks the headers."""
+    def plan_route(self, phases: Sequence[BundlingCommunicator], *, gathers: bool) -> Route:
+        """Return this rank's hops, with "gather" or "owner" between the groups."""
+        if self.leaders:
+            return plan_leader_route(self.leaders, gathers=gathers)
+        return plan_flat_route(phases, gathers=gathers)
 
-    step: int
-    bucket: int
-    feedback: AnyErrorFeedback
-    selector: TopkSelector
-    proposed_k: int
-    """The k that this sender proposes for the next step."""
-    phases: Sequence[Communicator]
-    """One communicator for each round."""
-    finite: bool = True
-    """False once inf or NaN is known; later messages pass that on to all senders."""
+    def make_formats(
+        self, n: int, k: int, coding: SparseEncoding, weights: SelectionWeights | None = None
+    ) -> tuple[MessageFormat, MessageFormat]:
+        """Return the formats of a sender's own messages and of all later ones, for n elements."""
+        partition = BlockCyclicPartition(n, self.n_parts)
+        mean = k / self.n_parts
+        margin = 4 * math.sqrt(mean)  # four standard deviations of a Poisson count
+        capacity = min(partition.longest, k, math.ceil(mean + margin))
+        first = MessageFormat(partition, capacity, coding, weights)
+        return first, MessageFormat(partition, math.ceil(mean), coding, weights)
 
-    def seal(self, messages_MB: np.ndarray) -> np.ndarray:
-        """Complete the headers of encoded messages, and return the messages. Local."""
-        header = SparseMessageHeader(self.finite, self.feedback.residual_norm_sq, self.proposed_k)
-        seal_messages(messages_MB, self.step, self.bucket, header)
+    def inbox_bytes(self, n: int, k: int, coding: SparseEncoding) -> int:
+        """Return the size of a shard's last messages."""
+        return self.n_parts * self.n_summands * self.make_formats(n, k, coding)[1].nbytes
+
+    def pick_one_of_each_sender(self, results_RB: np.ndarray) -> np.ndarray:
+        """Return M of the last messages, so that each sender's header counts once."""
+        if not (self.leaders and self.gathers):
+            return results_RB
+        owners_M = np.arange(self.n_senders)
+        by_part_MGB = results_RB.reshape(self.n_senders, self.n_groups, -1)
+        messages_MB: np.ndarray = by_part_MGB[owners_M, self.leaders.group_of]
         return messages_MB
 
-    def validate(self, inbox: np.ndarray, nbytes: int, capacity: int) -> None:
-        """Check received messages of `nbytes` each, and note any inf or NaN. Local."""
-        messages_MB = inbox.reshape(-1, nbytes)
-        self.finite = validate_messages(messages_MB, self.step, self.bucket, capacity)
+    def sent_bytes(self, coding: SparseEncoding, k: int) -> float:
+        """Return the mean bytes that a sender sends per step, without headers and padding."""
+        # Inside a group, each other member sends a leader one message and gets all results.
+        within_groups = (self.n_senders - self.n_groups) * (1 + self.n_summands)
+        return k * (within_groups + self._crossings) / self.n_senders * coding.bytes_per_element()
 
-    def combine(self, messages_MB: np.ndarray) -> CombinedHeader:
-        """Return the summary of validated messages, one from each sender. Local."""
-        return CombinedHeader(self.finite, *sum_headers(messages_MB))
+    def bytes_between_groups(self, n: int, coding: SparseEncoding, k: int) -> int:
+        """Return the bytes that all groups send each other for a shard; k = 0 if it is dense."""
+        if not k:
+            return 2 * (self.n_groups - 1) * n * torch.float32.itemsize
+        return self._crossings * self.inbox_bytes(n, k, coding) // self.n_summands
 
-
-class SparseCollective(ABC):
-    """Base class of the algorithms that sum top-k sparsified gradients across nodes or ranks.
-
-    An instance handles one shard, a contiguous part of a gradient bucket.
-
-    A sender is a node or a rank that selects its own elements; one rank of each takes part.
-
-    The methods from `unforwarded_sums` on serve collectives such as "owner", which select again
-    from a partial sum and so have a residual of their own. The all-gather needs none of them.
-
-    Args:
-        n: Number of elements in the shard.
-        size: Number of senders.
-        coding: The wire format of indices and values.
-        inbox: uint8 receive buffer in the sender's shared memory, of `inbox_bytes(...)` for the
-            largest k that `set_count` will get.
-        me: This sender's index; None on a rank that only reads the results.
-    """
-
-    _kernel: ChosenKernel = "numpy"
-    _value_weights: SelectionWeights | None = None
-
-    def __init__(
-        self, n: int, size: int, coding: SparseEncoding, inbox: np.ndarray, me: int | None
-    ) -> None:
-        self._n = n
-        self._size = size
-        self._coding = coding
-        self._inbox = inbox
-        self._rank = me
-        self._partition_among_senders()
-        self.set_count(0)
-
-    def set_format(
-        self, coding: SparseEncoding, value_weights: SelectionWeights | None, kernel: ChosenKernel
-    ) -> None:
-        """Change the messages of the collective, from the next `set_count` on. Local.
-
-        Args:
-            coding: The wire format of indices and values.
-            value_weights: If given, a message holds each value times its weight, so that a coarse
-                format is equally precise for all rows and columns. They are equal on all ranks.
-            kernel: The implementation of the operations on a CPU.
-        """
-        self._coding = coding
-        self._value_weights = value_weights
-        self._kernel = kernel
-
-    def _entries_to_send(self, selected: SparseEntries) -> SparseEntries:
-        """Return a selection with the values for a message; it is empty after inf or NaN."""
-        if not selected.finite:
-            return replace(NO_ENTRIES, finite=False)
-        if self._value_weights and selected.scores_K is not None:
-            return SparseEntries(selected.indices_K, selected.scores_K)
-        return selected
-
-    def _unweigh(
-        self, values_K: np.ndarray, positions_K: np.ndarray, weights: SelectionWeights | None
-    ) -> None:
-        """Divide the values of a message by their weights in place, if there are weights."""
-        if weights:
-            values_K /= weights.take(positions_K, self._kernel)
-
-    def _partition_among_senders(self) -> None:  # noqa: B027 - optional
-        """Divide the shard's indices among the senders, if the algorithm needs that. Local."""
-
-    @staticmethod
-    @abstractmethod
-    def inbox_bytes(n: int, size: int, coding: SparseEncoding, k: int) -> int:
-        """Return the bytes of receive buffer needed if each node sends up to `k` top-k elements."""
-
-    @staticmethod
-    @abstractmethod
-    def sent_bytes(size: int, coding: SparseEncoding, k: int) -> float:
-        """Return the bytes that each node or rank sends per step for k top-k elements.
-
-        Message headers and unused buffer capacity are not counted.
-        """
-
-    @abstractmethod
-    def set_count(self, k: int) -> None:
-        """Set k, the number of gradient elements sent per step; it must be equal on all nodes."""
-
-    @abstractmethod
-    def exchange(self, current: ShardStep) -> SparseTask:
-        """Select the k largest gradient elements, and sum them across the nodes. Collective.
-
-        The sent values are subtracted from the error-feedback residual, and the results are left in
-        the inbox.
-        """
-
-    @abstractmethod
-    def results(self, step: int, bucket: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
-        """Yield this step's received top-k gradient elements as (indices, values) pairs. Local.
-
-        The indices are int64, and count from the start of the shard.
-
-        The values are to be subtracted at those indices. No index repeats within one pair.
-        """
-
-    def unforwarded_sums(self, start: int) -> tuple[np.ndarray | Tensor, tuple[StridedRange, ...]]:
-        """Return gradient values that this rank has received but not yet forwarded. Local.
-
-        They are the collective's own residual, and come with their ranges in the flat vector, for a
-        checkpoint. By default there are none.
-
-        If there is a rollback snapshot, the values of that snapshot are returned.
-
-        Args:
-            start: Offset of the shard in the flat vector.
-        """
-        return np.empty(0, np.float32), ()
-
-    def load_unforwarded_sums(self, saved_N: Tensor) -> int:
-        """Restore `unforwarded_sums` from the start of a vector; return their count. Local."""
-        held_N, _ = self.unforwarded_sums(0)
-        if isinstance(held_N, np.ndarray):
-            held_N = torch.from_numpy(held_N)
-        held_N.copy_(saved_N[: len(held_N)])
-        return len(held_N)
-
-    def flush_unforwarded_sums(self, total_N: np.ndarray) -> None:  # noqa: B027 - optional
-        """Move gradient values that were received but not yet forwarded into `total_N`. Local.
-
-        It is called before a dense all-reduce, so that they are sent with it. By default there are
-        none.
-        """
-
-    def revert_step(self, parts: Sequence[slice] | None = None) -> None:  # noqa: B027 - optional
-        """Undo this step's changes to the gradient values held for later forwarding. Local.
-
-        It is called for a skipped step, and for parameters that received no gradient.
-
-        Only the slices `parts` are reverted, or the entire shard if that is None.
-        """
-
-    def take_residual_snapshot(self) -> None:  # noqa: B027 - optional
-        """Snapshot the gradient values held for later forwarding, for a rollback. Local."""
-
-    def roll_back_residual(self) -> None:  # noqa: B027 - optional
-        """Roll the gradient values held for later forwarding back to their snapshot. Local."""
-
-    def drop_residual_snapshot(self) -> None:  # noqa: B027 - optional
-        """Drop the rollback snapshot of the gradient values held for later forwarding. Local."""
+    @property
+    def _crossings(self) -> int:
+        """The number of messages between groups for one of M parts."""
+        # With "owner", one message goes to the owner and one comes back.
+        per_other_group = self.n_groups if self.gathers else 2
+        return per_other_group * (self.n_groups - 1)

@@ -9,13 +9,14 @@ from typing import Protocol
 
 import numpy as np
 
-from hpctrain.compress.topk.error_feedback_protocol import AnyErrorFeedback
+from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.config import Auto, TopkSettings
 from hpctrain.exchange.topk.dense_fallback import DenseAllreduceFallback
 from hpctrain.exchange.topk.gradient_shards import BucketMode, GradientShards
 from hpctrain.state import Counter
 from hpctrain.transport.communicator import AsyncOpHandle
+from hpctrain.transport.pinned_memory import download
 
 _MAX_SAMPLES = 1 << 16
 """About how many elements of a large shard the density tuner looks at."""
@@ -51,7 +52,7 @@ class SparseOrDenseSelector:
         self, config: TopkSettings, shards: GradientShards, build_tuner: TunerFactory | None
     ) -> None:
         self._shards = shards
-        self._always_dense = [bucket[0].sparse is None for bucket in shards.by_bucket]
+        self._always_dense = [not bucket[0].layout.max_k for bucket in shards.by_bucket]
         self.is_dense = list(self._always_dense)
         """True for each bucket that is all-reduced densely in this step."""
         self.is_in_start = False
@@ -207,10 +208,10 @@ class TopkCountScheduler:
             self._density = density
             for shards in self._shards.by_bucket:
                 for shard in shards:
-                    shard.set_topk_count(self._config.count(shard.layout.numel, density))
+                    self._shards.set_count(shard, self._config.count(shard.layout.numel, density))
         return False
 
-    def propose_topk_count(self, feedback: AnyErrorFeedback) -> Generator[AsyncOpHandle, None, int]:
+    def propose_topk_count(self, feedback: ErrorFeedback) -> Generator[AsyncOpHandle, None, int]:
         """Estimate the best number of top-k elements to send, from a sample of the gradient.
 
         It covers one shard, and is 0 if automatic tuning is off. Local.
@@ -218,9 +219,8 @@ class TopkCountScheduler:
         if self._tuner is None:
             return 0
         stride = max(1, feedback.n // _MAX_SAMPLES)
-        region = slice(None, None, stride)
-        yield from feedback.prefetch_accumulator_sample(region)
-        magnitudes = np.abs(feedback.sample_accumulator(region))
+        sample = feedback.sample_accumulator(slice(None, None, stride))
+        magnitudes = yield from download(sample.abs())
         return self._tuner.propose_topk_count(magnitudes, feedback.n)
 
     def adopt_proposed_counts(self, proposed_k: np.ndarray, compute_s: float) -> None:
@@ -243,7 +243,7 @@ class TopkCountScheduler:
             for shard, mean in zip(shards, means, strict=True):
                 if mean > 0:  # a shard that was sent densely has no proposal
                     k = max(1, round(mean))
-                    shard.set_topk_count(min(shard.layout.max_k, k))
+                    self._shards.set_count(shard, min(shard.layout.max_k, k))
                     self._is_tuned = True
                     self._density = None
 
@@ -277,7 +277,7 @@ class TopkCountScheduler:
 
         for shards, row in zip(self._shards.by_bucket, rows, strict=True):
             for shard, count in zip(shards, row, strict=True):
-                shard.set_topk_count(min(int(count), shard.layout.max_k))
+                self._shards.set_count(shard, min(int(count), shard.layout.max_k))
         self._is_tuned = True
 
     def _build_density_tuner(self, compute_s: float) -> CountTuner:

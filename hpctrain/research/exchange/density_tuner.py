@@ -16,7 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
-from hpctrain.exchange.topk.gradient_shards import GradientShards, MessageSizes
+from hpctrain.exchange.topk.gradient_shards import GradientShards
+from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.research.exchange.density_cost_model import (
     BitsCostModel,
     Compressor,
@@ -91,7 +92,7 @@ def build_density_tuner(
     assert tune is not None
     if tune.cost == "seconds":
         comm = shards.senders.phase_comms[0]
-        step_time = measure_network_cost_model(comm, shards.sizes, coding, compute_s)
+        step_time = measure_network_cost_model(comm, shards.collective, coding, compute_s)
     else:
         step_time = StepTimeCostModel(0.0, 0.0)  # the costs "bits" and "packets" ignore it
 
@@ -124,7 +125,7 @@ def build_cost_model(tune: Tuned, seconds: StepTimeCostModel) -> MessageCostMode
 
 
 def measure_network_cost_model(
-    comm: Communicator, sizes: MessageSizes, coding: SparseEncoding, compute_s: float = 0.0
+    comm: Communicator, sizes: SparseCollective, coding: SparseEncoding, compute_s: float = 0.0
 ) -> StepTimeCostModel:
     """Measure the network's latency and bandwidth, to predict step time from message size.
 
@@ -150,7 +151,7 @@ def measure_network_cost_model(
 
     k = 1000  # any count will do, because it cancels out
     payload_bytes = k * coding.bytes_per_element()
-    times_sent = sizes.sent_bytes(comm.size, coding, k) / payload_bytes
+    times_sent = sizes.sent_bytes(coding, k) / payload_bytes
     per_payload_bit_s = per_byte_s * times_sent / 8
     return StepTimeCostModel(latency_s, per_payload_bit_s, compute_s)
 
