@@ -734,7 +734,7 @@ class Auto(TopkSettings):
         That is `Dense(wire_dtype="auto")`. It raises ValueError if the user set a top-k key.
         """
         keys = self.model_dump(exclude_defaults=True)
-        changed = keys.keys() - {"kind", "scope", "bucket_mib"}
+        changed = keys.keys() - {"kind", "scope", "bucket_mib", "gpu_kernel"}
         if self.dense_backend == "mpi":
             # The quantized all-reduce supports MPI too, unlike Horovod.
             changed -= {"dense_backend"}

@@ -17,6 +17,7 @@ exchange/
     quantize.py                 EF-signSGD (Karimireddy et al. 2019, arXiv 1901.09847), and QSGD
                                 (Alistarh et al. 2017, arXiv 1610.02132)
     delayed_allreduce.py        delayed gradients (Stich et al. 2021, arXiv 2103.02351)
+    exclusive_topk.py           top-k on exclusive partitions (Yoon, Oh 2023, arXiv 2310.00967)
     density_tuner.py            tuning of top-k's density (Khirirat et al. 2021, arXiv 2003.06377)
 batch/
     goodput.py                  Pollux's goodput (Qiao et al. 2021, OSDI)

@@ -96,7 +96,8 @@ class HostKernels(TopkKernels):
                 summand = self._unweigh(partition.n, *joined, form.weights)
                 pieces.append((summand.indices_K + start, summand.values_K))
             start += partition.n
-        total = SparseVector(start, *concatenate_parts(pieces), self.host_kernel)
+        indices_K, values_K = concatenate_parts(pieces)
+        total = SparseVector(start, indices_K, values_K, self.host_kernel)
         if not subtracts:
             return total.coalesce()
         total.add_to(vector_N.numpy(), sign=-1)

@@ -230,7 +230,7 @@ class TritonMatrixKernels(MatrixKernels):
             n_panels += n_down * n_across
             if rates:
                 min_rate, beta, maximize = rates[number]
-                bits = np.float32([min_rate, beta]).view(np.int32).tolist()
+                bits = np.array([min_rate, beta], np.float32).view(np.int32).tolist()
                 row = row._replace(min_rate=bits[0], beta=bits[1], sign=-1 if maximize else 1)
             elif projects:
                 of_rows = sums.add(n_across, row.rank * row.height, row.left)
