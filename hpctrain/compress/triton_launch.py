@@ -13,6 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from hpctrain.errors import warn_user
@@ -20,7 +21,7 @@ from hpctrain.transport.communicator import Communicator
 
 
 def launch(name: str, grid: tuple[int, ...], *arguments: Tensor | float, **constants: int) -> None:
-    """Run a kernel on the current GPU and stream. Local.
+    """Run a kernel on the GPU of its first tensor, in that GPU's current stream. Local.
 
     Args:
         name: The module below `hpctrain.compress` and the function, joined by a dot.
@@ -28,8 +29,11 @@ def launch(name: str, grid: tuple[int, ...], *arguments: Tensor | float, **const
         arguments: The kernel's arguments.
         constants: Its compile-time constants, and `num_warps`.
     """
-    # A fused multiply-add would round differently from the reference.
-    _find_kernel(name)[grid](*arguments, **constants, enable_fp_fusion=False)
+    first = next(argument for argument in arguments if isinstance(argument, Tensor))
+    # Triton would use the current GPU, which a script need not have chosen.
+    with torch.cuda.device(first.get_device()):
+        # A fused multiply-add would round differently from the reference.
+        _find_kernel(name)[grid](*arguments, **constants, enable_fp_fusion=False)
 
 
 @functools.cache

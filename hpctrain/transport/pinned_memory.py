@@ -23,7 +23,8 @@ def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
     """Copy a host tensor to a GPU without blocking the host, or return it if `device` is a CPU."""
     if device.type == "cpu":
         return values
-    return pinned_copy(values, device).to(device, non_blocking=True)
+    with torch.cuda.device(device):  # pinning would open a context on the current GPU
+        return pinned_copy(values, device).to(device, non_blocking=True)
 
 
 class AsyncHostCopy:

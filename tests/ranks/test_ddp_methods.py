@@ -220,7 +220,7 @@ def test_the_torch_reducer_runs_beside_the_scripts_process_group(world, training
     reducer.start_bucket_reduce(0, bucket)
     reducer.wait_for_all_buckets()
     levels = reducer.make_two_level_collectives([(0,), (1,)])
-    wait = levels.start_all_to_all(torch.full((2, 1), float(world.rank)))
+    wait = levels.start_all_to_all(torch.full((2, 1), float(world.rank)), [1, 1], [1, 1])
     assert wait().flatten().tolist() == ranks
     reducer.close()
     groups.destroy()

@@ -489,7 +489,6 @@ def interpreted(gpu: FakeGpu, launch: Callable[..., None]) -> Callable[..., None
     def launch_on_host(name: str, grid: tuple[int, ...], *arguments: Any, **constants: int) -> None:
         tensors = collect_tensors(arguments)
         assert all(map(on_gpu, tensors)), f"{name}: a kernel cannot read a tensor on the cpu"
-        gpu.check_device(None)
         with lock, torch._C.DisableTorchFunction():
             before = [read_bytes(tensor) for tensor in tensors]
             launch(name, grid, *move(arguments, Tensor), **constants)

@@ -14,6 +14,8 @@ import torch
 from hpctrain.compress import triton_launch
 from hpctrain.compress.int4 import fused
 from hpctrain.compress.int4.codec import Int4Codec
+from hpctrain.config.diff import diff_configs
+from hpctrain.config.run_config import Run
 from hpctrain.exchange import Dense
 from hpctrain.sync import DiLoCo
 from hpctrain.transport.threads import run_threads
@@ -144,3 +146,13 @@ def test_a_run_on_cpus_says_that_it_uses_no_triton(capsys):
 def test_the_gpu_kernel_key_is_refused_where_it_has_no_effect(keys):
     with pytest.raises(ValueError, match="leave gpu_kernel out"):
         Dense(gpu_kernel="triton", **keys)
+
+
+@pytest.mark.parametrize("wire_dtype", ["native", "int4"])
+def test_a_run_that_has_saved_another_kernel_resumes_without_a_change(wire_dtype):
+    saved, requested = (
+        Run.model_validate({"exchange": {"kind": "dense", "wire_dtype": wire_dtype, **keys}})
+        for keys in ({"gpu_kernel": "torch"}, {})
+    )
+    assert requested.exchange.gpu_kernel == "auto"
+    assert not diff_configs(saved, requested)
