@@ -8,7 +8,7 @@ from torch import nn
 import hpctrain
 from hpctrain.exchange import Dense
 from hpctrain.exchange.topk.dense_start import allreduce_in_4_bits
-from hpctrain.transport.bundled_transfers import run_together
+from hpctrain.transport.bundled_transfers import BundlingCommunicator, run_together
 from hpctrain.transport.routes import plan_flat_route
 from hpctrain.transport.threads import run_threads
 
@@ -49,7 +49,8 @@ def run_dense_start(length, device, make_codec):
     """Return the sum and the rounding errors of three ranks after a step of top-k's dense start."""
 
     def rank_program(comm):
-        route = plan_flat_route([comm, comm.duplicate()], gathers=False)
+        phases = [BundlingCommunicator(comm), BundlingCommunicator(comm.duplicate())]
+        route = plan_flat_route(phases, gathers=False)
         acc_N = torch.randn(length, generator=torch.Generator().manual_seed(comm.rank)).to(device)
         sum_N = torch.full_like(acc_N, torch.nan)
         task = allreduce_in_4_bits(route, make_codec(comm, acc_N.device), acc_N, sum_N)

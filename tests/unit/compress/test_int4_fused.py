@@ -15,7 +15,7 @@ from hpctrain.compress import triton_launch
 from hpctrain.compress.int4 import fused
 from hpctrain.compress.int4.codec import Int4Codec
 from hpctrain.config.diff import diff_configs
-from hpctrain.config.run_config import Run
+from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Dense
 from hpctrain.sync import DiLoCo
 from hpctrain.transport.threads import run_threads
@@ -150,9 +150,10 @@ def test_the_gpu_kernel_key_is_refused_where_it_has_no_effect(keys):
 
 @pytest.mark.parametrize("wire_dtype", ["native", "int4"])
 def test_a_run_that_has_saved_another_kernel_resumes_without_a_change(wire_dtype):
-    saved, requested = (
-        Run.model_validate({"exchange": {"kind": "dense", "wire_dtype": wire_dtype, **keys}})
-        for keys in ({"gpu_kernel": "torch"}, {})
-    )
+    tables = {"data": {"kind": "digits"}, "model": {"kind": "mlp"}, "train": {"steps": 2}}
+    tables |= {"lr": {"base": 0.05}}
+    exchange = {"kind": "dense", "wire_dtype": wire_dtype}
+    requested = load_config_from_dict(tables | {"exchange": exchange}).run
+    saved = load_config_from_dict(tables | {"exchange": exchange | {"gpu_kernel": "torch"}}).run
     assert requested.exchange.gpu_kernel == "auto"
     assert not diff_configs(saved, requested)
