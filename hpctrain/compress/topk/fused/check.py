@@ -22,7 +22,9 @@ from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.state import StridedRange
 
+_Shapes = dict[int, tuple[int, int, int]]
 _SHAPES = {0: (0, 261, 37), 1: (261 * 37, 19, 133)}
+_ALIGNED_SHAPES = {0: (0, 261, 36), 1: (261 * 36, 19, 132)}
 """The starts and shapes of two matrices, each of which ends inside a second panel."""
 _N = 261 * 37 + 19 * 133
 _EXACT = 0.0
@@ -52,7 +54,8 @@ def compare_with_reference(fused: TopkKernels, device: torch.device) -> str:
 def _run_on_sample(kernels: TopkKernels, device: torch.device) -> _Results:
     random = np.random.default_rng(0)
     vectors = torch.from_numpy(random.standard_normal((5, _N), np.float32)).to(device)
-    yield from _run_matrix_passes(kernels.matrices, vectors.clone())
+    for shapes in (_SHAPES, _ALIGNED_SHAPES):
+        yield from _run_matrix_passes(kernels.matrices, vectors.clone(), shapes)
     matrices = Matrices(_SHAPES)
     lines_F = torch.from_numpy(np.float32(2.0 ** random.integers(-2, 3, matrices.n_lines)))
     weights = SelectionWeights(
@@ -106,11 +109,11 @@ def _run_hops(
         yield "write_sum", params_N, _EXACT
 
 
-def _run_matrix_passes(kernels: MatrixKernels, vectors: Tensor) -> _Results:
+def _run_matrix_passes(kernels: MatrixKernels, vectors: Tensor, shapes: _Shapes) -> _Results:
     gradient_N, rest_N, sum_N, moment_N, noise_N = vectors
-    regions = {i: slice(start, start + h * w) for i, (start, h, w) in _SHAPES.items()}
-    matrices = Matrices(_SHAPES)
-    layout = BasesLayout({0: (_SHAPES[0][1:], 2), 1: (_SHAPES[1][1:], 1)})
+    regions = {i: slice(start, start + h * w) for i, (start, h, w) in shapes.items()}
+    matrices = Matrices(shapes)
+    layout = BasesLayout({0: (shapes[0][1:], 2), 1: (shapes[1][1:], 1)})
     bases = kernels.make_bases(layout, vectors.device)
     powers_F = noise_N[: layout.length].clone()
     bases.orthonormalize(powers_F)
@@ -136,7 +139,7 @@ def _run_matrix_passes(kernels: MatrixKernels, vectors: Tensor) -> _Results:
 
     overdue = {
         i: Overdue(moment_N[regions[i]].view(h, w), noise_N[regions[i]].view(h, w), 0.1, 0.9, False)
-        for i, (_, h, w) in _SHAPES.items()
+        for i, (_, h, w) in shapes.items()
     }
     with kernels.adding_overdue(overdue, matrices, arrivals, None, None):
         yield "adding_overdue", moment_N, _FLOAT32

@@ -27,6 +27,9 @@ from hpctrain.compress.topk.matrix_kernels import MatrixKernels, Moves
 
 _PASSES = "topk.fused.passes."
 _BASES = "topk.fused.bases."
+_PASS_OPTIONS = {"num_warps": 8, "num_stages": 1}
+"""With fewer warps, a block exceeds the registers. With more stages, it exceeds shared memory."""
+_UNIT = 4
 _MIN_VECTORS = 16
 """The least dimension of a product in Triton."""
 _BASES_BLOCK = 4096
@@ -46,6 +49,8 @@ class _Pass(NamedTuple):
     n_sums: int
     n_sum_programs: int
     n_partials: int
+    unit: int
+    """The value of the kernels' constant `UNIT`."""
 
 
 class FusedBases(Bases):
@@ -94,8 +99,8 @@ class FusedBases(Bases):
         return self.bases_F, self.factors_F, self.is_fitted_M
 
     def launch(self, name: str, grid: tuple[int, ...], *arguments: Tensor) -> None:
-        """Run a kernel of `bases.py`. Its blocks fit into shared memory only in one stage."""
-        triton_launch.launch(_BASES + name, grid, *arguments, **self.constants, num_stages=1)
+        """Run a kernel of `bases.py`."""
+        triton_launch.launch(_BASES + name, grid, *arguments, **self.constants, **_PASS_OPTIONS)
 
 
 class TritonMatrixKernels(MatrixKernels):
@@ -121,7 +126,7 @@ class TritonMatrixKernels(MatrixKernels):
             plan = self._plan_pass(with_part, bases, None, projects=True)
             partials = self._one.new_empty(plan.n_partials)
             arguments = plan.table, plan.n_matrices, bases.bases_F, partials
-            self._launch_pass("project", plan, *arguments, VECTORS=self._n_vectors)
+            self._launch_pass("project", plan, *arguments, VECTORS=self._n_vectors, UNIT=plan.unit)
             _add_partials(plan, partials, bases.factors_F, scale)
             bases.launch("correct_factors", (plan.n_matrices,), plan.table, *bases.vectors)
         if tensors:
@@ -194,13 +199,14 @@ class TritonMatrixKernels(MatrixKernels):
     ) -> None:
         vectors = bases.vectors if isinstance(bases, FusedBases) else (self._zero,) * 3
         arguments = plan.table, plan.n_matrices, scale, sign, *vectors, *description
-        self._launch_pass("move", plan, *arguments, VECTORS=self._n_vectors, DESCRIBES=describes)
+        constants = {"VECTORS": self._n_vectors, "DESCRIBES": describes, "UNIT": plan.unit}
+        self._launch_pass("move", plan, *arguments, **constants)
 
     def _launch_pass(
         self, name: str, plan: _Pass, *arguments: Tensor | float, **constants: int
     ) -> None:
         grid = (plan.n_panels,)
-        triton_launch.launch(_PASSES + name, grid, *arguments, **constants, num_stages=1)
+        triton_launch.launch(_PASSES + name, grid, *arguments, **constants, **_PASS_OPTIONS)
 
     def _plan_pass_anew(
         self,
@@ -244,9 +250,9 @@ class TritonMatrixKernels(MatrixKernels):
             rows.append(row)
         table = upload_table(self._device, rows)
         of_sums = upload_table(self._device, sums.rows) if sums.rows else table
-        return _Pass(
-            table, len(rows), n_panels, of_sums, len(sums.rows), sums.n_programs, sums.size
-        )
+        unit = _UNIT if all(map(_is_aligned, rows)) else 1
+        sizes = len(sums.rows), sums.n_programs, sums.size
+        return _Pass(table, len(rows), n_panels, of_sums, *sizes, unit)
 
 
 class _PartialSums:
@@ -264,6 +270,13 @@ class _PartialSums:
         self.n_programs += math.ceil(length / tables.SUM_BLOCK)
         self.size += n_summands * length
         return source
+
+
+def _is_aligned(row: Panelled) -> bool:
+    """Return True if all rows of a matrix's source and target begin with a whole unit."""
+    source = row.source // (2 if row.source_is_half else 4)
+    target = row.target // (2 if row.target_is_half else 4)
+    return not any(elements % _UNIT for elements in (row.width, source, target))
 
 
 def _fold_vector(row: Panelled) -> Panelled:

@@ -4,7 +4,8 @@ A program visits one panel. It writes its share of a row's or a column's sum to 
 `add_partials` adds in a fixed order. Products use the GPU's matrix units, in TF32 where it has
 them. That rounds less than the bfloat16 in which the factors are sent.
 
-V is the number of vectors in a basis, padded to the constant `VECTORS`.
+V is the number of vectors in a basis, padded to the constant `VECTORS`. The constant `UNIT` is a
+number of elements that divides all addresses and widths, so that a thread can read them at once.
 """
 
 import triton
@@ -28,38 +29,43 @@ TABLE_OF_COLUMNS = tl.constexpr(matrices.COLUMNS)
 
 
 @triton.jit
-def _find_panel(table, n_matrices):
+def _find_panel(table, n_matrices, UNIT: tl.constexpr):
     """Return this program's matrix with its shape, and its panel's numbers down and across."""
     program = tl.program_id(0).to(tl.int64)
     number = lookup.find_last_at_most(table, lookup.PANELLED_END, n_matrices, program)
     matrix = table + number * lookup.PANELLED_END
-    width = tl.load(matrix + lookup.WIDTH)
+    width = tl.multiple_of(tl.load(matrix + lookup.WIDTH), UNIT)
     panel = program - tl.load(matrix)
     n_across = tl.cdiv(width, PANEL_COLUMNS)
     return matrix, tl.load(matrix + lookup.HEIGHT), width, panel // n_across, panel % n_across
 
 
 @triton.jit
-def _load(address, is_half, offsets, mask):
+def _to_pointer(address, TYPE: tl.constexpr, N_BYTES: tl.constexpr):
+    return tl.multiple_of(address.to(tl.pointer_type(TYPE)), N_BYTES)
+
+
+@triton.jit
+def _load(address, is_half, offsets, mask, UNIT: tl.constexpr):
     """Return float32 or bfloat16 elements as float32."""
     if is_half != 0:
-        halves = tl.load(address.to(tl.pointer_type(tl.int16)) + offsets, mask, 0)
+        halves = tl.load(_to_pointer(address, tl.int16, 2 * UNIT) + offsets, mask, 0)
         values = (halves.to(tl.int32) << 16).to(tl.float32, bitcast=True)
     else:
-        values = tl.load(address.to(tl.pointer_type(tl.float32)) + offsets, mask, 0.0)
+        values = tl.load(_to_pointer(address, tl.float32, 4 * UNIT) + offsets, mask, 0.0)
     return values
 
 
 @triton.jit
-def _store(address, is_half, offsets, values, mask):
+def _store(address, is_half, offsets, values, mask, UNIT: tl.constexpr):
     """Write elements as float32, or rounded to the nearest bfloat16."""
     if is_half != 0:
         bits = values.to(tl.int32, bitcast=True)
         rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16  # ties go to the even neighbor
         halves = tl.where(values == values, rounded, 0x7FC0).to(tl.int16)
-        tl.store(address.to(tl.pointer_type(tl.int16)) + offsets, halves, mask)
+        tl.store(_to_pointer(address, tl.int16, 2 * UNIT) + offsets, halves, mask)
     else:
-        tl.store(address.to(tl.pointer_type(tl.float32)) + offsets, values, mask)
+        tl.store(_to_pointer(address, tl.float32, 4 * UNIT) + offsets, values, mask)
 
 
 @triton.jit
@@ -70,9 +76,9 @@ def locate_vectors(rank, length, places, VECTORS: tl.constexpr):
 
 
 @triton.jit(do_not_specialize=["n_matrices"])
-def project(table, n_matrices, bases, partials, VECTORS: tl.constexpr):
+def project(table, n_matrices, bases, partials, VECTORS: tl.constexpr, UNIT: tl.constexpr):
     """Write each panel's share of the products G Q and Gᵀ P."""
-    matrix, height, width, down, across = _find_panel(table, n_matrices)
+    matrix, height, width, down, across = _find_panel(table, n_matrices, UNIT)
     source = tl.load(matrix + lookup.SOURCE)
     is_half = tl.load(matrix + lookup.SOURCE_IS_HALF)
     rank = tl.load(matrix + lookup.RANK)
@@ -85,7 +91,7 @@ def project(table, n_matrices, bases, partials, VECTORS: tl.constexpr):
     for top in range(down * PANEL_ROWS, tl.minimum((down + 1) * PANEL_ROWS, height), STRIP_ROWS):
         rows = top + tl.arange(0, STRIP_ROWS)
         exists = (rows[:, None] < height) & (columns[None, :] < width)
-        strip = _load(source, is_half, rows[:, None] * width + columns[None, :], exists)
+        strip = _load(source, is_half, rows[:, None] * width + columns[None, :], exists, UNIT)
         in_left, has_left = locate_vectors(rank, height, rows, VECTORS)
         b = tl.dot(tl.load(left_bases + in_left, has_left, 0.0), strip, b)
         tl.store(row_partials + in_left, tl.dot(q, tl.trans(strip)), has_left)
@@ -126,13 +132,14 @@ def move(
     keeps_marks,
     VECTORS: tl.constexpr,
     DESCRIBES: tl.constexpr,
+    UNIT: tl.constexpr,
 ):
     """Write each matrix times `scale`, plus `sign` times its low-rank part, to its target.
 
     With `DESCRIBES`, a matrix that has lines also gets its marks, and its panels' sums: the squares
     and then the counts of the rows, and the squares of the columns.
     """
-    matrix, height, width, down, across = _find_panel(table, n_matrices)
+    matrix, height, width, down, across = _find_panel(table, n_matrices, UNIT)
     source = tl.load(matrix + lookup.SOURCE)
     target = tl.load(matrix + lookup.TARGET)
     source_is_half = tl.load(matrix + lookup.SOURCE_IS_HALF)
@@ -151,7 +158,7 @@ def move(
         rows = top + tl.arange(0, STRIP_ROWS)
         offsets = rows[:, None] * width + columns[None, :]
         exists = (rows[:, None] < height) & (columns[None, :] < width)
-        strip = _load(source, source_is_half, offsets, exists) * scale
+        strip = _load(source, source_is_half, offsets, exists, UNIT) * scale
         if DESCRIBES:  # noqa: SIM102 - this condition is known at compile time
             if is_described:
                 squares = strip * strip
@@ -171,7 +178,7 @@ def move(
             p = tl.load(bases + left + in_left, has_left, 0.0)
             strip += tl.dot(tl.trans(p), b, tl.dot(tl.trans(a), q)) * sign
         if has_part | (source != target) | (scale != 1.0):
-            _store(target, target_is_half, offsets, strip, exists)
+            _store(target, target_is_half, offsets, strip, exists, UNIT)
     if DESCRIBES:
         column_sums = partials + tl.load(matrix + lookup.COLUMN_PARTIALS) + down * width + columns
         tl.store(column_sums, column_squares, (columns < width) & is_described)
@@ -183,7 +190,7 @@ def add_overdue(table, n_matrices, counts, marks, sign, divisor, found_inf):
 
     The gradients are divided by the scalar `divisor`. Nothing is added unless `found_inf` is zero.
     """
-    matrix, height, width, down, across = _find_panel(table, n_matrices)
+    matrix, height, width, down, across = _find_panel(table, n_matrices, 1)
     gradient = tl.load(matrix + lookup.SOURCE)
     moment = tl.load(matrix + lookup.TARGET)
     gradient_is_half = tl.load(matrix + lookup.SOURCE_IS_HALF)
@@ -203,9 +210,9 @@ def add_overdue(table, n_matrices, counts, marks, sign, divisor, found_inf):
         rates = tl.maximum(others / tl.maximum(width - 1, 1).to(tl.float32), min_rate)
         shares = (1.0 - rates / (1.0 - (1.0 - rates) * beta)) * factor
         offsets = rows[:, None] * width + columns[None, :]
-        overdue = _load(gradient, gradient_is_half, offsets, is_received) * shares[:, None]
-        moved = _load(moment, moment_is_half, offsets, is_received) + overdue
-        _store(moment, moment_is_half, offsets, moved, is_received)
+        overdue = _load(gradient, gradient_is_half, offsets, is_received, 1) * shares[:, None]
+        moved = _load(moment, moment_is_half, offsets, is_received, 1) + overdue
+        _store(moment, moment_is_half, offsets, moved, is_received, 1)
 
 
 @triton.jit

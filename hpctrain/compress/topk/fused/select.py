@@ -105,21 +105,24 @@ def estimate_bound(vector, lines, matrices, plan, work):
 
 
 @triton.jit
-def _weigh_tile(plan, lines, matrices, first_index, distances, exists):
-    """Return `weights_at` of a tile, in 32-bit arithmetic if the tile lies in one matrix."""
+def _weigh_tile(plan, lines, matrices, first_index, distances):
+    """Return `weights_at` of a tile, matrix after matrix, and so mostly in 32-bit arithmetic."""
     weights = tl.full((TILE,), 1.0, tl.float32)
-    if tl.load(plan + lookup.N_MATRICES) > 0:
-        offset, first, height, width = lookup.find_matrix(plan, matrices, first_index)
-        extent = lookup.to_indices(plan, 0, tl.full((), TILE - 1, tl.int64))
-        if (offset + extent < height * width) & (width + extent < 0x7FFFFFFF):
-            first_row = offset // width
-            from_row = ((offset - first_row * width).to(tl.int32) + distances).to(tl.uint32)
-            rows = from_row // width.to(tl.uint32)
-            columns = (from_row - rows * width.to(tl.uint32)).to(tl.int32)
-            weights = tl.load(lines + first + first_row + rows.to(tl.int32))
-            weights *= tl.load(lines + first + height + columns)
-        else:
-            weights = lookup.weights_at(plan, lines, matrices, first_index + distances, exists)
+    last = lookup.to_indices(plan, 0, tl.full((), TILE - 1, tl.int64))
+    stop = tl.minimum(last + 1, tl.load(plan + lookup.N) - first_index)
+    done = tl.where(tl.load(plan + lookup.N_MATRICES) > 0, 0, stop)
+    while done < stop:
+        offset, first, height, width = lookup.find_matrix(plan, matrices, first_index + done)
+        end = tl.minimum(done + height * width - offset, stop)
+        is_inside = (distances >= done.to(tl.int32)) & (distances < end.to(tl.int32))
+        first_row = offset // width
+        from_row = (offset - first_row * width - done).to(tl.uint32) + distances.to(tl.uint32)
+        rows = from_row // width.to(tl.uint32)
+        columns = from_row - rows * width.to(tl.uint32)
+        of_rows = tl.load(lines + first + first_row + rows, is_inside)
+        of_columns = tl.load(lines + first + height + columns.to(tl.int64), is_inside)
+        weights = tl.where(is_inside, of_rows * of_columns, weights)
+        done = end
     return weights
 
 
@@ -152,7 +155,7 @@ def collect_candidates(vector, lines, matrices, plan, work, keys, counts, is_ret
             exists = distances < tl.minimum(n - first_index, 0x7FFFFFFF).to(tl.int32)
             first = vector + lookup.to_addresses(plan, row, tile * TILE, first_index)
             values = tl.load(first + offsets, exists, 0.0)
-            weights = _weigh_tile(plan, lines, matrices, first_index, distances, exists)
+            weights = _weigh_tile(plan, lines, matrices, first_index, distances)
             magnitudes = lookup.magnitude_bits(values * weights)
             is_candidate = (magnitudes >= bound) & exists
             ends = tl.cumsum(is_candidate.to(tl.int32), 0)

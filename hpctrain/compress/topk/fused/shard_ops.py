@@ -147,7 +147,15 @@ class TritonKernels(TopkKernels):
         launch(_SELECT + "estimate_bound", (n_samples,), vector, *lines, plan, work, num_warps=16)
         scans = n_tiles // tables.TILES_PER_SCAN, n_rows
         for is_retry in (0, 1):
-            launch(_SELECT + "collect_candidates", scans, vector, *lines, *search, is_retry)
+            launch(
+                _SELECT + "collect_candidates",
+                scans,
+                vector,
+                *lines,
+                *search,
+                is_retry,
+                num_warps=8,
+            )
         groups = n_groups, n_rows
         # The first round may determine no bit at all. A round that is not needed returns at once.
         n_rounds = 1 + math.ceil((31 + index_bits) / tables.BIN_BITS)
@@ -155,7 +163,16 @@ class TritonKernels(TopkKernels):
             launch(_SELECT + "count_in_bins", groups, *search, number)
         launch(_CODEC + "count_selected", groups, vector, *search, n_rounds)
         masking = (vector, 0) if masked_N is None else (masked_N, 1)
-        launch(_CODEC + "write_messages", groups, vector, *masking, *lines, *search, messages_LB)
+        launch(
+            _CODEC + "write_messages",
+            groups,
+            vector,
+            *masking,
+            *lines,
+            *search,
+            messages_LB,
+            num_warps=8,
+        )
         return messages_LB
 
     def _add(
