@@ -124,7 +124,7 @@ test-cluster: setup ## All tests on virtual nodes: SLURM, PBS, Apptainer, 3 MPIs
 	@$(BIN)/python -m tests.cluster.packages && $(BIN)/python -m tests.cluster.images.install && \
 	  $(CLUSTER) $(ARGS)
 
-gpu: setup ## Check and measure hpctrain on a GPU of this machine (15 minutes)
+gpu: setup ## Check and measure hpctrain on a GPU (10 minutes; ARGS=checks or ARGS=timings for half)
 	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 # An environment of its own, so that CI has the linter's answer before it installs torch.

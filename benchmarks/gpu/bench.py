@@ -1,39 +1,31 @@
-"""State shared by the parts of the GPU benchmark: time budget, results and multi-rank jobs."""
+"""What a part of the GPU benchmark is, and what it gets on each of its ranks."""
 
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
-import threading
-import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from benchmarks.gpu.worker import DONE
+from hpctrain.transport.communicator import Communicator
 
 ROOT = Path(__file__).resolve().parents[2]
 Tree = dict[str, Any]
+MESSAGE_PREFIX = "gpu benchmark: "
+"""Marks the lines of the ranks' output that are meant for `runner.py`."""
 
 
-@dataclass
-class GpuBenchmark:
-    """The time budget and the results of one run of `python -m benchmarks.gpu`."""
+@dataclass(frozen=True)
+class Options:
+    """The options of the command line that concern the parts."""
 
-    out: Path
-    seconds: float
-    tiny: bool
-    results: Tree = field(default_factory=dict)
-    headlines: dict[str, float] = field(default_factory=dict)
-    failures: list[str] = field(default_factory=list)
-    """Parts that failed, and results that differ from the CPU's."""
-    began_s: float = field(default_factory=time.monotonic)
-    _job: subprocess.Popen[str] | None = None
-    _job_ranks: int = 0
+    tiny: bool = False
+    profile: bool = False
+    reference: bool = False
 
     @property
     def device(self) -> str:
@@ -44,63 +36,56 @@ class GpuBenchmark:
         return 2 if self.tiny else torch.cuda.device_count()
 
     @property
-    def left_s(self) -> float:
-        return self.seconds - (time.monotonic() - self.began_s)
+    def kernel_keys(self) -> Tree:
+        """The keys of [exchange] that choose the kernels of top-k and of 4 bits."""
+        return {"gpu_kernel": "torch"} if self.reference else {}
 
-    def record_result(self, name: str, value: object, text: str | None = None) -> None:
-        """Print one result, and write all results so far to gpu.json."""
+    @property
+    def expects_triton(self) -> bool:
+        return not (self.tiny or self.reference)
+
+
+@dataclass
+class GpuBenchmark:
+    """One rank's view of the part that is running."""
+
+    name: str
+    options: Options
+    comm: Communicator
+    folder: Path
+    """An empty folder, which all ranks share and which is removed afterward."""
+    results: Tree = field(default_factory=dict)
+
+    def record_result(self, detail: str, value: object, text: str, *, good: bool = True) -> None:
+        """Report a result at once. `detail` tells several results of one part apart."""
+        name = f"{self.name}: {detail}" if detail else self.name
         self.results[name] = value
-        print(f"{self.seconds - self.left_s:5.0f} s  {name:52} {text or value}", flush=True)
-        (self.out / "gpu.json").write_text(json.dumps(self.results, indent=1, default=str) + "\n")
+        if self.comm.rank == 0:
+            send_message("result", name=name, value=value, text=text, good=good)
 
-    def run_job(self, ranks: int, module: str, *arguments: str) -> Iterator[str]:
-        """Run a module on `ranks` ranks, and yield rank 0's output line by line.
+    def synchronize(self) -> None:
+        """Wait until the GPU has done all its work."""
+        if not self.options.tiny:
+            torch.cuda.synchronize()
 
-        The ranks stay for the next module, until `end_job`.
-        """
-        log = self.out / "ranks.log"
-        if self._job is None or ranks != self._job_ranks:
-            self.end_job()
-            launch = [str(ROOT / "tools/launch"), str(ranks), "--", sys.executable]
-            with log.open("a") as errors:
-                self._job = subprocess.Popen(
-                    [*launch, "-m", "benchmarks.gpu.worker"],
-                    cwd=ROOT,
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=errors,
-                    text=True,
-                )
-            self._job_ranks = ranks
-        job = self._job
-        assert job.stdout is not None
-        command = [module, *arguments, *(["--tiny"] if self.tiny else [])]
-        print(json.dumps(command), file=job.stdin, flush=True)
-        limit = threading.Timer(max(1.0, min(360.0, self.left_s)), job.terminate)
-        limit.start()
-        try:
-            for line in job.stdout:
-                if line == DONE:
-                    return
-                yield line
-        finally:
-            limit.cancel()
-        stderr = log.read_text(errors="replace")[-3000:]
-        raise RuntimeError(f"the ranks ended with code {job.wait()}; from {log}:\n{stderr}")
 
-    def end_job(self) -> None:
-        """End the ranks, if there are any, and so free their GPUs."""
-        job, self._job = self._job, None
-        if job is None:
-            return
-        try:
-            job.communicate("\n", timeout=60.0)
-        except subprocess.TimeoutExpired:
-            job.terminate()
-        if job.wait():
-            self.failures.append(f"a job of {self._job_ranks} ranks")
+@dataclass(frozen=True)
+class Part:
+    """A check or a timing."""
 
-    def run_json_job(self, ranks: int, module: str, *arguments: str) -> Iterator[Any]:
-        """Run a module on `ranks` ranks, and return an iterator over its JSON output lines."""
-        lines = self.run_job(ranks, module, *arguments)
-        return (json.loads(line) for line in lines if line.startswith('["'))
+    run: Callable[[GpuBenchmark], None]
+    """Runs on every rank."""
+    ranks: int = 1
+    """The size of its job, or `ALL_GPUS`."""
+    needs_s: float = 10.0
+    """It is left out if less time is left."""
+
+
+ALL_GPUS = 0
+"""As `Part.ranks`: one rank for each GPU, of which there must be several."""
+
+
+def send_message(kind: str, **fields: object) -> None:
+    """Write a line for `runner.py`, also while the standard output is redirected."""
+    line = MESSAGE_PREFIX + json.dumps({"kind": kind, **fields}, default=str)
+    print(f"\n{line}", file=sys.__stdout__, flush=True)

@@ -1,67 +1,100 @@
-"""Check the README's job on four GPUs: `configs/full.toml` on three simulated nodes.
+"""Check the README's job with all four methods: `configs/full.toml` on three simulated nodes.
 
-    tools/launch 4 -- python -m benchmarks.gpu.full_example FOLDER [--tiny]
-
-The nodes have 2, 1 and 1 ranks, and the first two form a group. The job therefore uses top-k's
-reduce-scatter inside a node, NCCL's subgroups and the slice leaders. It trains on the bundled
-digits, so that it needs no download.
+The nodes have 2, 1 and 1 ranks, and the first two form a group. The job therefore uses top-k's sum
+inside a node, NCCL's subgroups and the slice leaders. It trains on the bundled digits, so that it
+needs no download.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import json
-import sys
-import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import patch
 
-from benchmarks.gpu.bench import ROOT, GpuBenchmark
-from benchmarks.gpu.correctness import record_comparison
+from benchmarks.gpu.bench import ROOT, GpuBenchmark, Options
+from benchmarks.gpu.comparison import (
+    Outcome,
+    find_missing_features,
+    find_missing_low_rank_part,
+    find_other_bits,
+    gather_checksums,
+    nccl_on_any_gpus,
+    record_comparison,
+)
 from hpctrain.config.loader import load_config
 from hpctrain.control import run_manager
 from hpctrain.control.stop_request import NONE, STOP_FILE, StopRequestWatcher
-from hpctrain.trainer.entrypoint import TrainingResult, run_training
-from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
-from hpctrain.transport import mpi
-
-RANKS = 4
-COMMON = (
-    "topology.simulated_nodes=3",
-    "data.kind=digits",
-    "evaluate.every_epochs=0",
-    "record.progress=none",
+from hpctrain.trainer.trainer_builder import (
+    ProcessGroupInfo,
+    TrainCommandOptions,
+    build_or_resume_trainer,
 )
-REGULAR = ("train.epochs=16",)
-TINY = ("train.epochs=1", "data.limit_train=768", "model.channels=[4,8]", "model.hidden=48")
-OPTIMIZERS = {"SGD": (), "AdamW": ("optimizer.kind=adamw", "lr.base=0.002")}
-PRECISIONS = ("float32", "bfloat16")
-DEVICES = {
-    "cpu": ("train.device=cpu", "exchange.dense_backend=auto"),  # Horovod may be missing
-    "cuda": ("train.device=cuda",),
-}
-STOP_AT_STEP = 3
+from hpctrain.transport.communicator import Communicator
+
+COMMON = ("topology.simulated_nodes=3", "data.kind=digits", "evaluate.every_epochs=0")
+TINY = ("train.epochs=1", "data.limit_train=768", "model.channels=[4,32]", "model.hidden=128")
+ADAMW = ("optimizer.kind=adamw", "lr.base=0.002")
+LOW_RANK = (
+    "exchange.density=0.03",
+    "exchange.index=elias_fano",
+    "exchange.values=log4",
+    "exchange.low_rank=8",
+    "exchange.dense_steps=2",
+    "exchange.dense_below=1000",
+)
+"""What top-k chooses for AdamW unless a file sets its density, for matrices of several shapes."""
+EPOCHS_TO_GROW = 10
+"""The batch grows within so many epochs."""
+STOP_AT_STEP = 4
+"""The dense start is over by then, so the checkpoint holds residuals and bases."""
 LOSS_TOLERANCE = 0.05
-"""The largest allowed difference between two final losses, which fall from 2.3 to about 0.1.
+"""The largest allowed difference between two final losses, which fall from 2.3.
 
 Rounding changes what top-k selects and when the batch grows, so the losses are not equal.
 """
 
 
-def check_full_example(bench: GpuBenchmark) -> None:
-    """Compare the job's loss on four GPUs with that on CPUs, also when stopped and resumed."""
-    if bench.n_gpus < RANKS and not bench.tiny:
-        reason = (
-            f"it needs {RANKS} GPUs, and this machine has {bench.n_gpus}; "
-            "top-k's sums inside a node and its slice leaders are not checked"
-        )
-        bench.record_result("left out: full.toml", reason)
-        return
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder:
-        for name, losses in bench.run_json_job(RANKS, "benchmarks.gpu.full_example", folder):
-            record_comparison(bench, f"{RANKS} ranks, full.toml, {name}", losses, LOSS_TOLERANCE)
+@dataclass(frozen=True)
+class Case:
+    """A variant of the job."""
+
+    adamw: bool = False
+    low_rank: bool = False
+    precision: str = "float32"
+    epochs: int = EPOCHS_TO_GROW
+    """Variants train for fewer, because steps are slow while ranks take turns on one GPU."""
+    nccl: bool = True
+    """If False, ranks that lack GPUs share them as a user's do, with `train.share_gpus`."""
+
+    def settings(self, options: Options, *, on_cpu: bool = False) -> list[str]:
+        """Return the overrides of `configs/full.toml`, or those of its reference on the CPU."""
+        settings = [*COMMON, f"train.epochs={self.epochs}"]
+        if options.tiny:
+            settings += TINY
+        if self.adamw:
+            settings += ADAMW
+        if self.low_rank:
+            settings += LOW_RANK
+        if not on_cpu:
+            settings.append(f"train.precision={self.precision}")
+            settings += [f"exchange.{key}={value}" for key, value in options.kernel_keys.items()]
+        if on_cpu or options.tiny:
+            settings += ["train.device=cpu", "exchange.dense_backend=auto"]  # it needs no Horovod
+        elif not self.nccl:
+            settings.append("train.share_gpus=true")
+        return settings
+
+
+CASES = {
+    "full-sgd": Case(),
+    "full-adamw": Case(adamw=True),
+    "full-low-rank": Case(adamw=True, low_rank=True),
+    "full-shared-gpu": Case(nccl=False, epochs=3),
+    "full-sgd-bfloat16": Case(precision="bfloat16", epochs=3),
+    "full-low-rank-bfloat16": Case(adamw=True, low_rank=True, precision="bfloat16", epochs=3),
+}
 
 
 class _EarlyStop(StopRequestWatcher):
@@ -74,65 +107,51 @@ class _EarlyStop(StopRequestWatcher):
         return STOP_FILE if self._polls >= STOP_AT_STEP else NONE
 
 
-def job_settings(optimizer: str, device: str, precision: str, *, tiny: bool) -> list[str]:
-    """Return the overrides of `configs/full.toml` for one run."""
-    size = TINY if tiny else REGULAR
-    return [
-        *COMMON,
-        *size,
-        *OPTIMIZERS[optimizer],
-        *DEVICES[device],
-        f"train.precision={precision}",
-    ]
-
-
-def train(world: ProcessGroupInfo, settings: Sequence[str], out: Path) -> TrainingResult:
+def train(
+    comm: Communicator, settings: Sequence[str], out: Path, *, stops: bool = False
+) -> Outcome:
     """Start or resume the job in a run folder. Collective."""
     config = load_config(ROOT / "configs/full.toml", settings)
-    return run_training(world, config, TrainCommandOptions(out=out, resume="auto"))
-
-
-def stop_and_resume(world: ProcessGroupInfo, settings: Sequence[str], out: Path) -> TrainingResult:
-    """Stop the job after a few steps, and resume it. Collective."""
+    command = TrainCommandOptions(out=out, resume="auto")
     early_stop = patch.object(run_manager, "StopRequestWatcher", _EarlyStop)
-    with early_stop if world.comm.rank == 0 else contextlib.nullcontext():
-        stopped = train(world, settings, out)
-    if stopped.complete:
-        raise RuntimeError(f"the run in {out} ended before it could be stopped")
-    world.comm.barrier()
-    return train(world, settings, out)
+    with (
+        early_stop if stops and comm.rank == 0 else nullcontext(),
+        build_or_resume_trainer(config, ProcessGroupInfo(comm), command) as trainer,
+    ):
+        stop_reason = trainer.train()
+        checksums = gather_checksums(comm, trainer.ctx.flat.module)
+    if stops != bool(stop_reason):
+        raise RuntimeError(f"the run in {out} has ended by {stop_reason or 'reaching its end'}")
+    comm.barrier()
+    return Outcome(trainer.evaluator.results.get("loss", float("nan")), checksums, out)
 
 
-def train_cases(
-    world: ProcessGroupInfo, folder: Path, *, tiny: bool
-) -> Iterator[tuple[str, list[float]]]:
-    """Yield each case's name and its losses: on the CPU, on the device, and resumed. Collective."""
-    device = "cpu" if tiny else "cuda"
-    for optimizer in OPTIMIZERS:
-        on_cpu = job_settings(optimizer, "cpu", "float32", tiny=tiny)
-        reference = train(world, on_cpu, folder / f"{optimizer}-cpu")
-        for precision in PRECISIONS:
-            settings = job_settings(optimizer, device, precision, tiny=tiny)
-            name = f"{optimizer}-{precision}"
-            whole = reference if settings == on_cpu else train(world, settings, folder / name)
-            resumed = stop_and_resume(world, settings, folder / f"{name}-resumed")
-            losses = [run.results["loss"] for run in (reference, whole, resumed)]
-            yield f"{optimizer}, {precision}", losses
+def stop_and_resume(comm: Communicator, settings: Sequence[str], out: Path) -> Outcome:
+    """Stop the job after a few steps, and resume it. Collective."""
+    train(comm, settings, out, stops=True)
+    return train(comm, settings, out)
 
 
-def main() -> None:
-    """Train every case as one of four ranks, and print the losses."""
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("folder", type=Path)
-    parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
-    args = parser.parse_args()
-    world = ProcessGroupInfo(mpi.start())
-    stdout = sys.stdout
-    with contextlib.redirect_stdout(sys.stderr):
-        for case in train_cases(world, args.folder, tiny=args.tiny):
-            if world.comm.rank == 0:
-                print(json.dumps(case), file=stdout, flush=True)
+def check_full_example(case: Case, bench: GpuBenchmark) -> None:
+    """Train the job on the CPU, on the GPU, and there with a stop, and compare them. Collective."""
+    comm = bench.comm
+    options = bench.options
+    on_cpu = train(comm, case.settings(options, on_cpu=True), bench.folder / "cpu")
+    settings = case.settings(options)
+    with nccl_on_any_gpus(bench) if case.nccl else nullcontext():
+        whole = train(comm, settings, bench.folder / "whole")
+        resumed = stop_and_resume(comm, settings, bench.folder / "resumed")
 
-
-if __name__ == "__main__":
-    main()
+    words = ["slice leaders in groups"]
+    if case.nccl and not options.tiny:
+        words.append("NCCL")
+    problems = [
+        *find_other_bits(whole, resumed),
+        *find_missing_features(whole.folder, options, words),
+    ]
+    if case.low_rank:
+        problems += find_missing_low_rank_part(whole.folder)
+    has_grown = '"grow"' in (whole.folder / "batch_plan.jsonl").read_text()
+    if case.epochs >= EPOCHS_TO_GROW and not (has_grown or options.tiny):
+        problems.append("the batch has not grown")
+    record_comparison(bench, [on_cpu.loss, whole.loss, resumed.loss], problems, LOSS_TOLERANCE)

@@ -20,7 +20,7 @@ import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +33,8 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import hpctrain
+from benchmarks.gpu.bench import GpuBenchmark
+from benchmarks.gpu.comparison import read_algorithm, uses_triton
 from benchmarks.gpu.models import VOCABULARY, build_gpt
 from hpctrain.control.device_setup import choose_device
 from hpctrain.exchange import Dense, NoExchange, Topk
@@ -43,7 +45,8 @@ from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.nccl_reducer import init_torch_distributed
 
 COLUMNS = ("Method", "Step, ms", "Over DDP", "GPU memory, GB", "Final loss", "Check")
-FUSED = "4-bit gradients, Triton"
+FUSED = ("4-bit gradients", "Top-k")
+"""The methods that should use Triton's kernels on GPUs."""
 USED_TOKENS = 16
 """Only so many tokens occur, which a model learns within a few steps."""
 
@@ -88,7 +91,7 @@ def list_methods(task: Task, n_nodes: int) -> Iterator[tuple[str, Any, dict[str,
     yield "Dense", None, {"exchange": Dense()}
     yield "16-bit gradients", None, {"exchange": Dense(wire_dtype="bfloat16")}
     yield "4-bit gradients", None, {"exchange": Dense(wire_dtype="int4")}
-    yield FUSED, None, {"exchange": Dense(wire_dtype="int4", gpu_kernel="triton")}
+    yield "4-bit gradients, torch", None, {"exchange": Dense(wire_dtype="int4", gpu_kernel="torch")}
     yield "Top-k", None, {"exchange": Topk(hierarchy=n_nodes > 1)}
     for rule in (SparseLoCo(), DiLoCo(every=task.timed_steps), Leader(every=4)):
         arguments = {"sync": [rule], "exchange": NoExchange() if n_nodes == 1 else None}
@@ -162,9 +165,42 @@ def check(result: Result, ddp: Result, *, is_dense: bool) -> str:
     return "ok" if has_learned else "WRONG: the loss is too high"
 
 
-def print_row(*cells: str) -> None:
+def format_row(cells: Sequence[str]) -> str:
     widths = (24, *map(len, COLUMNS[1:]))
-    print("|", " | ".join(map(str.ljust, cells, widths)), "|", flush=True)
+    return f"| {' | '.join(map(str.ljust, cells, widths))} |"
+
+
+def measure_rows(comm: Communicator, folder: Path, *, tiny: bool) -> Iterator[Sequence[str]]:
+    """Train with each method, and yield the table's rows on rank 0. Collective."""
+    task = TINY if tiny else Task()
+    device = choose_device("cpu" if tiny else "cuda", comm)
+    _store = init_torch_distributed("gloo" if tiny else "nccl", comm, 600.0)
+    if comm.rank == 0:
+        folder.mkdir(parents=True, exist_ok=True)
+        yield COLUMNS
+        yield ["---"] * len(COLUMNS)
+    ddp = None
+    for name, hook, arguments in list_methods(task, comm.topology.n_nodes):
+        out = Path(comm.broadcast_json(None if comm.rank else tempfile.mkdtemp(dir=folder)))
+        with redirect_stdout(sys.stderr):
+            result = train(task, comm, device, hook, arguments, out)
+        ddp = ddp or result
+        if comm.rank == 0:
+            verdict = check(result, ddp, is_dense=isinstance(arguments.get("exchange"), Dense))
+            if name in FUSED and not uses_triton(read_algorithm(out)):
+                verdict += ", but without Triton"
+            ratio = result.step_ms / ddp.step_ms
+            figures = result.step_ms, ratio, 1e-9 * result.peak_bytes, result.last_loss
+            yield name, *(f"{figure:.2f}" for figure in figures), verdict
+            shutil.rmtree(out, ignore_errors=True)
+    dist.destroy_process_group()
+
+
+def record_table(bench: GpuBenchmark) -> None:
+    """Record the table as a part of `python -m benchmarks.gpu`. Collective."""
+    for number, row in enumerate(measure_rows(bench.comm, bench.folder, tiny=bench.options.tiny)):
+        is_wrong = row[-1].startswith("WRONG")
+        bench.record_result(f"row {number}", row, format_row(row), good=not is_wrong)
 
 
 def main() -> None:
@@ -172,29 +208,8 @@ def main() -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
     args = parser.parse_args()
-    task = TINY if args.tiny else Task()
-    comm = mpi.start()
-    device = choose_device("cpu" if args.tiny else "cuda", comm)
-    _store = init_torch_distributed("gloo" if args.tiny else "nccl", comm, 600.0)
-    if comm.rank == 0:
-        args.folder.mkdir(parents=True, exist_ok=True)
-        print_row(*COLUMNS)
-        print_row(*["---"] * len(COLUMNS))
-    ddp = None
-    for name, hook, arguments in list_methods(task, comm.topology.n_nodes):
-        out = Path(comm.broadcast_json(None if comm.rank else tempfile.mkdtemp(dir=args.folder)))
-        with redirect_stdout(sys.stderr):
-            result = train(task, comm, device, hook, arguments, out)
-        ddp = ddp or result
-        if comm.rank == 0:
-            verdict = check(result, ddp, is_dense=isinstance(arguments.get("exchange"), Dense))
-            if name == FUSED and "(triton)" not in (out / "env.json").read_text():
-                verdict += ", but without Triton"
-            ratio = result.step_ms / ddp.step_ms
-            figures = result.step_ms, ratio, 1e-9 * result.peak_bytes, result.last_loss
-            print_row(name, *(f"{figure:.2f}" for figure in figures), verdict)
-            shutil.rmtree(out, ignore_errors=True)
-    dist.destroy_process_group()
+    for row in measure_rows(mpi.start(), args.folder, tiny=args.tiny):
+        print(format_row(row), flush=True)
 
 
 if __name__ == "__main__":

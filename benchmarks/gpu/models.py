@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -21,6 +22,30 @@ def build_gpt(layers: int, width: int, context: int, vocabulary: int) -> nn.Modu
     """Build hpctrain's GPT, which maps (B, context) tokens to (B, context, vocabulary) logits."""
     config = Gpt(n_layer=layers, n_head=width // 64 or 1, d_model=width)
     return build_module(config, Spec("language", (context,), "int64", vocabulary))
+
+
+@dataclass(frozen=True)
+class GptSize:
+    """The sizes of a GPT that is timed."""
+
+    layers: int
+    width: int
+    context: int
+    vocabulary: int
+    batch: int
+    timed_steps: int
+    """So many steps are timed together."""
+
+    def build(self) -> nn.Module:
+        return build_gpt(self.layers, self.width, self.context, self.vocabulary)
+
+
+GPTS = {
+    "tiny": GptSize(1, 128, 16, 512, batch=2, timed_steps=2),
+    "3m": GptSize(4, 256, 256, 1024, batch=16, timed_steps=50),
+    "124m": GptSize(12, 768, 1024, VOCABULARY, batch=16, timed_steps=8),
+    "1.3b": GptSize(24, 2048, 1024, VOCABULARY, batch=8, timed_steps=3),
+}
 
 
 def tokens(count: int, context: int, vocabulary: int) -> tuple[TensorDataset, TensorDataset]:

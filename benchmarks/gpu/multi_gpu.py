@@ -1,21 +1,13 @@
-"""Benchmark all GPUs of this machine in one job: their speed, all-reduce, and a sharded model.
-
-    tools/launch 4 -- python -m benchmarks.gpu.multi_gpu          # as many ranks as GPUs
-    tools/launch 2 -- python -m benchmarks.gpu.multi_gpu --tiny   # on the CPU: a dry run
-
-Rank 0 prints one line of JSON: [name, value].
-"""
+"""Benchmark all GPUs of this machine in one job: their speed, all-reduce, and a sharded model."""
 
 from __future__ import annotations
-
-import argparse
-import json
 
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import hpctrain
+from benchmarks.gpu.bench import GpuBenchmark
 from hpctrain.control.device_setup import choose_device
 from hpctrain.doctor.gpu_speed import benchmark_device
 from hpctrain.transport import mpi
@@ -55,28 +47,19 @@ def compare_sharded_with_unsharded(device: torch.device) -> float:
     return max(float((a.full_tensor() - b).detach().abs().max()) for a, b in pairs)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--tiny", action="store_true", help="a dry run on the CPU")
-    tiny: bool = parser.parse_args().tiny
-    comm = mpi.start()
-    device = choose_device("cpu" if tiny else "auto", comm)
+def benchmark_all_gpus(bench: GpuBenchmark) -> None:
+    """Record the speed of each GPU and of their all-reduce, and check sharding. Collective."""
+    tiny = bench.options.tiny
+    device = choose_device("cpu" if tiny else "auto", bench.comm)
     backend, width, n_bytes = ("gloo", 256, 1 << 20) if tiny else ("nccl", 8192, 256 << 20)
-    speeds = benchmark_device(comm, device, backend, str(device), width, n_bytes)
+    speeds = benchmark_device(bench.comm, device, backend, str(device), width, n_bytes)
+    rates = [round(speed.tflops, 3) for speed in speeds]
+    bench.record_result("matrix product", rates, f"{rates} TFLOP/s in bfloat16")
+    steps = [round(speed.step_ms, 2) for speed in speeds]
+    bench.record_result("transformer layer", steps, f"{steps} ms for a step")
+    gb_per_s = min(speed.bus_gb_per_s["node"] for speed in speeds)
+    bench.record_result("all-reduce", gb_per_s, f"{gb_per_s:.3f} GB/s over {backend}")
     error = compare_sharded_with_unsharded(device)
-    if comm.rank == 0:
-        rates = [round(speed.tflops, 3) for speed in speeds]
-        steps = [round(speed.step_ms, 2) for speed in speeds]
-        gb_per_s = min(speed.bus_gb_per_s["node"] for speed in speeds)
-        verdict = "ok" if error < FLOAT64_TOLERANCE else "WRONG"
-        for line in (
-            (f"{comm.size} ranks, bfloat16 matrix product of each, TFLOP/s", rates),
-            (f"{comm.size} ranks, a step of one transformer layer, ms", steps),
-            (f"{comm.size} ranks, a sum over {backend}, GB/s", round(gb_per_s, 3)),
-            (f"{comm.size} ranks, fully_shard beside one process", f"{verdict}: {error:.1e}"),
-        ):
-            print(json.dumps(line), flush=True)
-
-
-if __name__ == "__main__":
-    main()
+    good = error < FLOAT64_TOLERANCE
+    text = f"{'ok' if good else 'WRONG'}: {error:.1e} from one process"
+    bench.record_result("fully_shard", error, text, good=good)

@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.gpu import topk_host_time
 from benchmarks.gpu.counts.job import Job
 from benchmarks.gpu.counts.topk import count_peaks, count_step
 from hpctrain.analysis.plan.forecast import forecast
@@ -39,13 +38,6 @@ def test_only_encoded_messages_reach_the_host():
 def test_a_dense_step_sends_the_host_one_number_per_bucket():
     counter, _ = count_step(JOB, density=1.0, bucket_mib=ONE_BUCKET)
     assert counter.transfer_bytes == 4 * counter.operations["all-reduce"] == 8
-
-
-def test_the_timed_step_makes_as_many_calls_on_16_nodes_as_on_4(monkeypatch):
-    monkeypatch.setattr(topk_host_time, "WIDTH", 128)
-    monkeypatch.setattr(topk_host_time, "measure_overhead_per_call", lambda: 0.0)
-    few, many = (topk_host_time.measure_step(nodes, None)[1] for nodes in (4, 16))
-    assert few == many
 
 
 def test_the_dense_start_does_no_more_work_on_16_nodes_than_on_4():

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.gpu import speed
-from benchmarks.gpu.bench import GpuBenchmark
+from benchmarks.gpu.bench import GpuBenchmark, Options
 from hpctrain.transport.threads import run_threads
 
 
@@ -16,14 +16,12 @@ def test_both_sides_are_timed_by_the_ends_of_the_same_blocks(tmp_path, monkeypat
         return 1.0
 
     monkeypatch.setattr(speed, "_median_step_ms", per_step)
-    monkeypatch.setattr(speed, "synchronize", waits.append)
+    monkeypatch.setattr(speed, "measure_product_tflops", lambda _: 1.0)
+    monkeypatch.setattr(GpuBenchmark, "synchronize", lambda bench: waits.append(bench))
 
     def rank_program(comm):
-        monkeypatch.setattr(speed.mpi, "start", lambda: comm)
-        speed.benchmark_step(
-            speed.gpt_workload,
-            GpuBenchmark(tmp_path, 60.0, tiny=True, results={speed.PRODUCT: 1.0}),
-        )
+        bench = GpuBenchmark("gpt", Options(tiny=True), comm, tmp_path)
+        speed.benchmark_step(speed.gpt_workload, bench)
 
     run_threads(1, rank_program)
     plain, ours = timed
