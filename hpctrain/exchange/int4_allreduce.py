@@ -336,8 +336,8 @@ class QuantizedReducer(QuantizationResidual):
         residual_N, gradient_N, factor = feedback
         torch.add(residual_N, gradient_N, alpha=factor, out=error_N)
         own = yield from QuantizedAllreduce(self._router, self._codec).sum_own_slice(error_N)
-        gradient_N[own] = error_N[own]
-        error_N[own] = 0.0
+        gradient_N[own].copy_(error_N[own])
+        error_N[own].zero_()
 
     def _find_mailbox(self, index: int, shard: int, n: int) -> Tensor:
         """Return the (R, B) memory for the messages of a bucket's part of n elements. Local."""
