@@ -20,7 +20,7 @@ from statistics import harmonic_mean
 from typing import Literal
 
 from hpctrain.analysis.plan.memory import training_state_bytes, usable_bytes
-from hpctrain.analysis.plan.methods import ADVISED_METHODS, METHODS, Method
+from hpctrain.analysis.plan.methods import ADVISED_METHODS, LAUNCH_S, METHODS, Method
 from hpctrain.analysis.plan.network import Network
 from hpctrain.config.checkpoint_size import estimate_bytes_per_parameter
 from hpctrain.config.loader import load_config
@@ -154,7 +154,7 @@ def forecast(
     state = training_state_bytes(work.parameters, work.optimizer) + work.frozen_bytes
     sharded = ranks > 1 and state + _extra_bytes(work, network, method, nodes) > usable
     if sharded:
-        method = method.for_sharded_model(nodes, ranks)
+        method = method.for_sharded_model(nodes)
         state = state // ranks
     extra = _extra_bytes(work, network, method, nodes)
     step_s = compute_s
@@ -300,7 +300,9 @@ def _encode_s(work: Workload, method: Method, nodes: int) -> float:
     cpu_ns = method.cpu_ns
     if work.is_configured and method.configured_cpu_ns is not None:
         cpu_ns = method.configured_cpu_ns
-    ns = method.gpu_ns if work.has_gpus else cpu_ns / work.ranks_per_node
+    gpu_ns = method.gpu_ns + method.node_gpu_ns / work.ranks_per_node
+    ns = gpu_ns if work.has_gpus else cpu_ns / work.ranks_per_node
+    launches = method.gpu_launches if work.has_gpus else 0
     if method.name == "ortholoco":
         # The operations of `apply_muon_update`, per element and row of a transformer's matrices.
         operations = 14 if work.has_gpus else 10
@@ -308,7 +310,7 @@ def _encode_s(work: Workload, method: Method, nodes: int) -> float:
         width = math.pow(10 * work.parameters, 1 / 3)
         owners = min(nodes * work.ranks_per_node, _MAX_MATRICES)
         ns += 1e9 * operations * width / owners / (GPU_FLOPS if work.has_gpus else CPU_FLOPS)
-    return work.parameters * ns * 1e-9
+    return work.parameters * ns * 1e-9 + launches * LAUNCH_S
 
 
 def _certainty(nodes: int, network: Network | None) -> Certainty:

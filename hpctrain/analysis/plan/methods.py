@@ -29,16 +29,28 @@ _COMPACT_ENTRY_BYTES = 1.5
 """The same in the formats that top-k chooses for Adam on many nodes."""
 _FACTOR_BYTES = 0.03
 _FACTOR_CPU_NS = 1.8
-_FACTOR_GPU_NS = 0.02
 """What the low-rank part adds for each parameter, in matrices about a thousand elements wide."""
 _ENTRY_CPU_NS = 60.0
-_ENTRY_GPU_NS = 0.7
-"""What such an entry adds to top-k's time. The GPU's figure is an estimate, for 1 kB of traffic."""
+"""What such an entry adds to top-k's time."""
 _INT4_BYTES = 0.51
 """The bytes of a 4-bit value, with its share of a block's scale."""
 _ANY_OPTIMIZER = (*OPTIMIZERS, "other")
 _SAME_STEPS = dict.fromkeys(_ANY_OPTIMIZER, 1.0)
 _EXCHANGE_WITHIN_NODES = 'exchange={scope="node"}'
+
+LAUNCH_S = 20e-6
+"""The host's time for one launch of a kernel, a copy or a collective, as measured with an H200."""
+_GPU_BYTES_PER_NS = 1500.0
+# What `benchmarks.gpu.counts` counts in a step. Top-k's figures are those of Adam's defaults.
+_TOPK_BUCKETS = 8
+_TOPK_LAUNCHES_PER_BUCKET = 40
+_TOPK_LAUNCHES_PER_STEP = 60
+_TOPK_BYTES_WITH_ONE_GPU = 66.0
+_TOPK_BYTES_WITH_FOUR_GPUS = 46.0
+_TOPK_NODE_BYTES = (_TOPK_BYTES_WITH_ONE_GPU - _TOPK_BYTES_WITH_FOUR_GPUS) / (1 - 1 / 4)
+"""The part of that traffic which the GPUs of a node divide among them."""
+_INT4_LAUNCHES = 487
+_INT4_GPU_BYTES = 35.0
 
 
 @dataclass(frozen=True)
@@ -59,9 +71,11 @@ class Method:
     cpu_ns: float = 0.0
     """One core's time to prepare and apply an exchange, which the ranks of a node share."""
     gpu_ns: float = 0.0
-    """Each GPU's time to prepare and apply an exchange, from its memory traffic at an assumed 1.5
-    TB/s.
-    """
+    """Each GPU's time to prepare and apply an exchange, from its memory traffic at 1.5 TB/s."""
+    node_gpu_ns: float = 0.0
+    """Further such time, which the GPUs of a node divide among them."""
+    gpu_launches: int = 0
+    """The launches of a whole exchange, each of which takes `LAUNCH_S`."""
     node_memory: float = 0.0
     """The memory needed beyond that of dense training. The ranks of a node divide it among them."""
     rank_memory: float = 0.0
@@ -96,20 +110,19 @@ class Method:
             wire_bytes=sparse_bytes + dense_share * _INT4_BYTES,
             cpu_ns=self.cpu_ns + added_cpu_ns,
             configured_cpu_ns=self.configured_cpu_ns + added_cpu_ns,
-            gpu_ns=self.gpu_ns + density * _ENTRY_GPU_NS + _FACTOR_GPU_NS,
             rank_memory=self.rank_memory + 1.0,  # the low-rank part's mask of received elements
         )
 
-    def for_sharded_model(self, nodes: int, ranks_per_node: int) -> Method:
+    def for_sharded_model(self, nodes: int) -> Method:
         """Return the method with its costs for a model that FSDP2 shards within each node."""
         if nodes == 1:
             return self
         if self.has_rounds:  # each synchronization copies the shard
             return replace(self, node_memory=self.node_memory + _FLOAT32_BYTES)
         # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
-        host_ns = self.cpu_ns / ranks_per_node
+        on_host = replace(self, gpu_ns=0.0, node_gpu_ns=self.cpu_ns, gpu_launches=0)
         memory = self.node_memory + 2 * _FLOAT32_BYTES
-        return replace(self, gpu_ns=host_ns, node_memory=memory, rank_memory=0, uses_groups=False)
+        return replace(on_host, node_memory=memory, rank_memory=0, uses_groups=False)
 
     def node_bytes(self, nodes: int, ring_members: int) -> float:
         """Return the bytes that a node sends in one exchange, as a mean over the nodes."""
@@ -161,7 +174,8 @@ METHODS = (
         wire_bytes=_INT4_BYTES,
         steps=dict.fromkeys(_ANY_OPTIMIZER, 1.02),
         cpu_ns=6.3,  # from a profile of distilgpt2 under DDP
-        gpu_ns=0.11,
+        gpu_ns=_INT4_GPU_BYTES / _GPU_BYTES_PER_NS,
+        gpu_launches=_INT4_LAUNCHES,
         node_memory=8.0,
         rank_memory=4.0,
         uses_groups=True,
@@ -175,7 +189,9 @@ METHODS = (
         steps={"sgd": 1.0, "adamw": 1.0},
         cpu_ns=5.7,
         configured_cpu_ns=2.0,  # the sum stays sparse, and DDP makes no copy
-        gpu_ns=0.15,
+        gpu_ns=(_TOPK_BYTES_WITH_ONE_GPU - _TOPK_NODE_BYTES) / _GPU_BYTES_PER_NS,
+        node_gpu_ns=_TOPK_NODE_BYTES / _GPU_BYTES_PER_NS,
+        gpu_launches=_TOPK_BUCKETS * _TOPK_LAUNCHES_PER_BUCKET + _TOPK_LAUNCHES_PER_STEP,
         node_memory=14.0,  # two residuals, and 6 to select in a matrix of half the parameters
         group_memory=8.0,
         rank_memory=6.0,  # the flat gradient, and 2 for that matrix's squares in the rule for Adam

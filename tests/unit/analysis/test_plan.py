@@ -15,6 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from benchmarks.speed.plan_accuracy import PIER, pier_errors
+from hpctrain.analysis.plan import methods
 from hpctrain.analysis.plan.forecast import Workload, forecast, iter_forecasts, recommend
 from hpctrain.analysis.plan.methods import METHODS
 from hpctrain.analysis.plan.network import (
@@ -102,6 +103,29 @@ def test_gradient_exchange_overlaps_with_compute_but_sync_rounds_do_not():
     assert leader.step_s == pytest.approx(10 + 16 / 32, rel=1e-3)
 
 
+def added_seconds(name, parameters, gpus):
+    work = Workload(parameters, 1.0, 100, has_gpus=gpus > 0, ranks_per_node=gpus or 1)
+    fc = forecast(work, Network(NetworkLink(0.0, 1e18)), BY_NAME[name], 4, 0)
+    return fc.step_s - fc.own_s
+
+
+@pytest.mark.parametrize("name", ["topk", "int4"])
+def test_launches_cost_even_a_tiny_model_time_but_only_on_gpus(name):
+    launches = BY_NAME[name].gpu_launches
+    assert launches > 100
+    assert added_seconds(name, 100, gpus=1) == pytest.approx(launches * 20e-6, rel=1e-3)
+    assert added_seconds(name, 100, gpus=0) < 20e-6
+
+
+@pytest.mark.parametrize(
+    ("gpus", "traffic"),
+    [(1, methods._TOPK_BYTES_WITH_ONE_GPU), (4, methods._TOPK_BYTES_WITH_FOUR_GPUS)],
+)
+def test_topk_on_gpus_costs_its_counted_traffic_beside_the_launches(gpus, traffic):
+    seconds = added_seconds("topk", 10**9, gpus) - added_seconds("topk", 1, gpus)
+    assert seconds == pytest.approx(10**9 * traffic / 1.5e12)
+
+
 def test_the_uplink_forecast_for_node_groups_matches_the_benchmark():
     """At ece11283, benchmarks.speed.uplink gave 0.54 MB and 0.52 s with groups, else 2.21 MB."""
     network = Network(NetworkLink(0.0, 12.5e6), NetworkLink(0.0, 1.25e6), 4)
@@ -123,7 +147,8 @@ def test_a_larger_batch_needs_fewer_steps_and_more_samples():
     ("link", "optimizer", "expected"),
     [
         ("800gbit", "adamw", ["dense", "dense"]),
-        ("10gbit", "adamw", ["ortholoco", "int4"]),
+        ("18gbit", "adamw", ["ortholoco", "int4"]),
+        ("10gbit", "adamw", ["topk", "int4"]),
         ("10gbit", "muon", ["int4", "int4"]),
         ("10gbit", "sgd", ["topk", "topk"]),
     ],
@@ -135,7 +160,7 @@ def test_the_recommended_method_depends_on_link_optimizer_and_nodes(link, optimi
 
 
 def test_topk_is_advised_for_fine_tuning_with_adamw_within_its_limit():
-    text = plan("--parameters 1e9 --step-time 0.5s --gpus-per-node 4 --nodes 4,16,64 --link 10gbit")
+    text = plan("--parameters 1e9 --step-time 0.5s --gpus-per-node 4 --nodes 4,16,64 --link 15gbit")
     assert "\non 4 nodes: ortholoco" in text
     assert "for fine-tuning on 4 nodes: topk" in text
     assert "exchange=Topk()" in text
@@ -237,7 +262,7 @@ def test_a_method_whose_own_memory_does_not_fit_is_not_recommended():
 
 def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     site = tmp_path / "site.toml"
-    site.write_text('scheduler = "slurm"\nlink = "25gbit"\nuplink = "32:100gbit"\n')
+    site.write_text('scheduler = "slurm"\nlink = "12gbit"\nuplink = "32:100gbit"\n')
     text = plan(f"{LARGE} --site {site} --gpu-memory 200GB")
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
