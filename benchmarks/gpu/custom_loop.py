@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import torch
@@ -118,8 +119,9 @@ def train(loop: Loop, comm: Communicator, kind: str, out: Path, *, stops: bool =
         optimizer = torch.optim.SGD(model.parameters(), lr=loop.lr, momentum=0.9)
     else:
         optimizer = torch.optim.AdamW(model.parameters(), lr=loop.lr, fused=True)
+    loader: Any
     if loop.ddp:
-        store = dist.FileStore(f"{out}.store", -1)
+        store = dist.FileStore(f"{out}.store", -1)  # type: ignore[attr-defined] # not in __all__
         backend = "nccl" if kind == "cuda" else "gloo"
         dist.init_process_group(backend, store=store, rank=comm.rank, world_size=comm.size)
         model = nn.parallel.DistributedDataParallel(model)

@@ -73,7 +73,8 @@ def time_step(case: Case, bench: GpuBenchmark) -> None:
     if on_gpu:
         torch.cuda.reset_peak_memory_stats()
     backend = "nccl" if on_gpu else "gloo"
-    dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
+    store = dist.HashStore()  # type: ignore[attr-defined] # public, not in __all__
+    dist.init_process_group(backend, store=store, rank=0, world_size=1)
     block_ends = train(case, bench)
     checkpoint_s = time.perf_counter() - block_ends[-1]
     dist.destroy_process_group()
