@@ -50,7 +50,7 @@ def make_operations(gradient_N: Tensor, residual_N: Tensor) -> dict[str, Callabl
     codec, out_N = NumbaInt4Codec(), torch.zeros(N)
     message = torch.empty(1, codec.message_bytes(N), dtype=torch.uint8)
     whole = Slices.of_equal_length(N, 1)
-    feedback = ErrorFeedback(PreTopkUpdateRule(), gradient_N.numpy(), [], out_N.numpy())
+    feedback = ErrorFeedback(PreTopkUpdateRule(), gradient_N, [], out_N)
     selector = TopkSelector(N, kernel="numba")
 
     def write_and_read_int4() -> None:
@@ -60,7 +60,9 @@ def make_operations(gradient_N: Tensor, residual_N: Tensor) -> dict[str, Callabl
 
     def select_topk() -> None:
         feedback.begin_step(1.0, track_norm=False)
-        feedback.select_topk(selector, N // 100)
+        acc_N, terms, _ = feedback.accumulator()
+        assert terms is not None
+        selector.select_topk(acc_N.numpy(), N // 100, terms=terms.as_arrays())
 
     def select_by_chunk() -> None:
         vectors = gradient_N.numpy(), out_N.numpy()

@@ -19,9 +19,9 @@ from contract.rig import (
     gradient,
     summed_gradient,
 )
+from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.exchange import Auto, Topk
-from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator

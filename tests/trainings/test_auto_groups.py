@@ -17,10 +17,10 @@ import hpctrain
 from hpctrain.analysis.plan.forecast import Workload, forecast
 from hpctrain.analysis.plan.methods import METHODS
 from hpctrain.analysis.plan.network import Network, NetworkLink
+from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.exchange import Topk
 from hpctrain.exchange.bucket_sizing import BucketSizing
-from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.resharding import abridge_entry
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint

@@ -381,9 +381,9 @@ def test_the_wait_of_an_element_is_bounded_in_optimizer_steps(tmp_path, monkeypa
     bounds = set()
     record_sum = AdamRule.record_sum
 
-    def record_bound(rule, read_sum, densities, step, **keys):
+    def record_bound(rule, arrivals, densities, step):
         bounds.add(step)
-        record_sum(rule, read_sum, densities, step, **keys)
+        record_sum(rule, arrivals, densities, step)
 
     monkeypatch.setattr(AdamRule, "record_sum", record_bound)
     run_accumulating_script(tmp_path, "updates", "every pass")

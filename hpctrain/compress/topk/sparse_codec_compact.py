@@ -40,7 +40,8 @@ class TorchCompactCodec(RaggedSparseCodec):
         self._batched = BatchedSparseCodec(n, capacity, coding)
 
     def encode(self, entries: RaggedEntries) -> tuple[np.ndarray, np.ndarray]:
-        is_used_MC = np.arange(self.capacity) < entries.counts_M[:, None]
+        is_used_MC = np.zeros((len(entries.counts_M), self.capacity), np.bool_)
+        is_used_MC[self._find_used(entries.counts_M)] = True
         positions_MC = np.zeros(is_used_MC.shape, np.int64)
         values_MC = np.zeros(is_used_MC.shape, np.float32)
         positions_MC[is_used_MC] = entries.positions_K

@@ -7,11 +7,10 @@ import pytest
 import torch
 
 from hpctrain.compress.topk.select import SparseEntries
-from hpctrain.compress.topk.select_gpu import SparseRows
+from hpctrain.compress.topk.select_rows import SparseRows
 from hpctrain.compress.topk.sparse_codec import (
     CorruptMessageError,
     SparseEncoding,
-    SparseMessageBuffer,
     SparseMessageHeader,
     seal_messages,
     validate_messages,
@@ -109,8 +108,6 @@ def test_a_slot_combines_a_compact_format_with_any_other(index, value):
     sent_K = slot.encode(3, 5, SparseEntries(indices_K, values_K), HEADER)
     np.testing.assert_equal(slot.decode(3, 5), (HEADER, indices_K, sent_K))
     np.testing.assert_allclose(sent_K, values_K, rtol=0.16 if value == "sign" else 0.03)
-    with pytest.raises(ValueError, match="split_into_slots"):
-        SparseMessageBuffer(memory, 200_000, 9, coding)
 
 
 @with_each_kernel

@@ -60,18 +60,18 @@ def test_decode_returns_what_encode_returned(coding):
     for n in SIZES:
         for count in (0, min(n, 1), n // 100, min(n, 20_000)):
             picked = entries(n, count, seed=n)
-            # A shard's k is at least 1, and the compact formats rely on that.
-            slot, _ = slot_of(n, max(count, coding.is_compact), coding)
+            # A shard's k is at least 1, and the reference codec relies on that.
+            slot, _ = slot_of(n, max(count, 1), coding)
             header = SparseMessageHeader(residual_sq=2.5, proposed_k=77)
             written = slot.encode(3, 5, picked, header)
             decoded, indices, values = slot.decode(3, 5)
             assert decoded == header
             np.testing.assert_array_equal(
-                indices, picked.indices_K if coding.index != "none" else []
+                indices, picked.indices_K if coding.index != "none" else np.arange(count)
             )
             assert (indices.dtype, values.dtype) == (np.int64, np.float32)
             if coding.value == "none":
-                assert len(values) == 0
+                assert not values.any()
                 continue
             np.testing.assert_array_equal(values, written)
             assert written.dtype == np.float32
@@ -167,7 +167,7 @@ def test_a_slot_can_be_used_again_with_fewer_entries(coding):
 def test_more_than_the_capacity_is_refused(coding):
     slot, _ = slot_of(100, 9, coding)
     slot.encode(0, 0, entries(100, 9), SparseMessageHeader())
-    with pytest.raises(ValueError, match="10 entries do not fit a slot of 9"):
+    with pytest.raises(ValueError, match=r"do not fit messages of 9: \[10\]"):
         slot.encode(0, 0, entries(100, 10), SparseMessageHeader())
 
 

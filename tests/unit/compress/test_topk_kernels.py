@@ -16,6 +16,7 @@ from hpctrain.research.sync import qsparse, sparse_rounds_numba
 from hpctrain.research.sync.by_chunk import add_change_and_select_by_chunk
 from hpctrain.sync import Qsparse
 from hpctrain.transport.threads import run_threads
+from tests.support.topk_kernels import make_kernels, send_largest, with_each_kernel
 
 KERNELS = ("numpy", "numba")
 KINDS = ["heavy", "ties", "constant", "mostly zeros", "zeros", "subnormal", "columns"]
@@ -47,19 +48,20 @@ def bits(picked, residual_N):
     return picked.finite, indices_K.dtype, *(x.tobytes() for x in (indices_K, values_K, residual_N))
 
 
-def feedback_steps(kernel, grads_SN, k, lr, rule=None, clip=1.0, peers=()):
+def feedback_steps(kernel, grads_SN, k, lr, rule=None, clip=1.0, peers=(), decay=1.0, **receipt):
     n = grads_SN.shape[1]
-    grad_N, selector = np.empty(n, np.float32), TopkSelector(n, kernel=kernel)
-    feedback = ErrorFeedback(rule or PreTopkUpdateRule(), grad_N, peers, np.ones(n, np.float32))
+    grad_N, kernels = torch.empty(n), make_kernels(kernel)
+    peer_grads = [torch.from_numpy(peer_N) for peer_N in peers]
+    feedback = ErrorFeedback(rule or PreTopkUpdateRule(), grad_N, peer_grads, torch.ones(n))
     history = []
     for fresh_N in grads_SN:
-        grad_N[:] = fresh_N
-        feedback.begin_step(lr, clip)
-        picked = feedback.select_topk(selector, k)
+        grad_N.copy_(torch.from_numpy(fresh_N))
+        feedback.receive_gradient(None, **receipt)
+        feedback.begin_step(lr, clip, decay)
+        picked = send_largest(kernels, feedback, k)
         if picked.finite:
-            feedback.subtract_sent_values(picked.indices_K, picked.values_K)
             feedback.commit_step()
-        history.append(bits(picked, feedback.residual_N))
+        history.append(bits(picked, feedback.residual_N.numpy()))
     return history
 
 
@@ -97,25 +99,24 @@ def test_numba_matches_numpy_with_momentum_weight_decay_clipping_and_peers(optio
 
 
 @pytest.mark.usefixtures("threads")
-@pytest.mark.parametrize("kernel", KERNELS)
+@with_each_kernel
 def test_reading_the_gradient_in_place_matches_a_scaled_copy_bitwise(kernel):
     grads_SN = vectors("heavy", 20_011, 3)
     expected = feedback_steps(kernel, grads_SN * np.float32(1 / 3), 200, 1.0)
-    unused_N = np.full(20_011, np.nan, np.float32)
+    unused_N = torch.full((20_011,), torch.nan)
     feedback = ErrorFeedback(PreTopkUpdateRule(), unused_N, (), unused_N)
-    selector = TopkSelector(20_011, 3000, kernel)
+    kernels = make_kernels(kernel, block=3000)
     starts = [0, 7, 5000, 5001]
     for grad_N, expected_bits in zip(grads_SN, expected, strict=True):
-        parts = dict(zip(starts, np.split(grad_N, starts[1:]), strict=True))
+        parts = dict(zip(starts, torch.from_numpy(grad_N).tensor_split(starts[1:]), strict=True))
         borrowed = BorrowedGradient(parts, 1 / 3)
         feedback.receive_gradient(borrowed)
         sample_N = borrowed.read(slice(9, 7000, 13))
         np.testing.assert_array_equal(sample_N, grad_N[9:7000:13] * np.float32(1 / 3))
         feedback.begin_step(1.0)
-        picked = feedback.select_topk(selector, 200)
-        feedback.subtract_sent_values(picked.indices_K, picked.values_K)
+        picked = send_largest(kernels, feedback, 200)
         feedback.commit_step()
-        assert bits(picked, feedback.residual_N) == expected_bits
+        assert bits(picked, feedback.residual_N.numpy()) == expected_bits
 
 
 @pytest.mark.usefixtures("threads")
@@ -173,7 +174,10 @@ def test_sparse_rounds_are_bitwise_identical_with_numba_and_numpy(chunk, monkeyp
 def test_the_kernels_refuse_arrays_that_do_not_fit():
     x_N, indices_K = np.ones(100, np.float32), np.zeros(10, np.uint32)
     for peer_N, stop in [(x_N[:99], 99), (x_N, 101)]:
-        terms = ErrorFeedback(PreTopkUpdateRule(), x_N, [peer_N], x_N)._list_terms()
+        grad_N = torch.from_numpy(x_N)
+        feedback = ErrorFeedback(PreTopkUpdateRule(), grad_N, [torch.from_numpy(peer_N)], grad_N)
+        feedback.begin_step(1.0)
+        terms = feedback.accumulator().terms.as_arrays()
         with pytest.raises(ValueError, match="differ in length"):
             topk_select_numba.add_and_find_above(x_N, terms, None, 0.0, 0, stop)
     for params_N, density, n_chunks, message in [
@@ -194,11 +198,10 @@ def test_the_kernels_refuse_arrays_that_do_not_fit():
 
 
 @pytest.mark.usefixtures("threads")
-@pytest.mark.parametrize("kernel", KERNELS)
+@with_each_kernel
 def test_updating_the_residual_in_place_gives_the_same_result(kernel, monkeypatch):
     grads_SN = vectors("heavy", 5000, 3)
-    monkeypatch.setattr(ErrorFeedback, "decay", 0.97)
-    expected = feedback_steps(kernel, grads_SN, 50, 0.1)
-    monkeypatch.setattr(ErrorFeedback, "overwrites_residual", True)
+    expected = feedback_steps(kernel, grads_SN, 50, 0.1, decay=0.97)
     monkeypatch.setattr(ErrorFeedback, "_unused_residual_buffer", None)
-    assert feedback_steps(kernel, grads_SN, 50, 0.1) == expected
+    found = feedback_steps(kernel, grads_SN, 50, 0.1, decay=0.97, overwrites_residual=True)
+    assert found == expected

@@ -13,15 +13,19 @@ from torch import nn
 from hpctrain import attach
 from hpctrain.cli.print_config import config as print_config
 from hpctrain.compress.topk.error_feedback import ErrorFeedback, PreTopkUpdateRule
-from hpctrain.compress.topk.select import TopkSelector
+from hpctrain.compress.topk.kernels import HeldParts
+from hpctrain.compress.topk.message_format import MessageFormat
+from hpctrain.compress.topk.partition import BlockCyclicPartition
+from hpctrain.compress.topk.select import SparseEntries
 from hpctrain.compress.topk.selection_weights import SelectionWeights
+from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Topk
-from hpctrain.exchange.topk.partial_sums import BlockCyclicPartition
 from hpctrain.state import StridedRange
 from hpctrain.transport.threads import run_threads
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.topk_kernels import make_kernels, send_largest, with_each_kernel
 
 pytestmark = pytest.mark.slow
 
@@ -265,7 +269,7 @@ def draw_weights(rng):
     return SelectionWeights(factors_F, np.array(table).T.copy(), span), dense_P[start:stop]
 
 
-@pytest.mark.parametrize("kernel", ["numpy", "numba"])
+@with_each_kernel
 @pytest.mark.parametrize("seed", range(6))
 def test_a_shard_and_its_parts_select_the_largest_weighted_elements(kernel, seed):
     def assert_largest(entries, x_N, dense_N):
@@ -276,23 +280,23 @@ def test_a_shard_and_its_parts_select_the_largest_weighted_elements(kernel, seed
     rng = np.random.default_rng(seed)
     weights, dense_N = draw_weights(rng)
     n = len(dense_N)
-    grad_N, residual_N, *peers = rng.standard_normal((2 + seed % 2, n), np.float32)
-    acc_N = np.float32(0.97) * residual_N + sum(peers, grad_N)
-    selector = TopkSelector(n, 1000, kernel)
+    drawn = rng.standard_normal((2 + seed % 2, n), np.float32)
+    grad_N, residual_N, *peers = torch.from_numpy(drawn)
+    acc_N = 0.97 * residual_N + sum(peers, grad_N)
+    kernels = make_kernels(kernel, block=1000)
     feedback = ErrorFeedback(PreTopkUpdateRule(), grad_N, peers, grad_N[:0])
     feedback.residual_N[:] = residual_N
-    feedback.weights = weights
-    feedback.decay = 0.97
-    feedback.begin_step(1.0)
-    assert_largest(feedback.select_topk(selector, 40), acc_N, dense_N)
+    feedback.begin_step(1.0, decay=0.97)
+    assert_largest(send_largest(kernels, feedback, 40, weights=weights), acc_N.numpy(), dense_N)
 
     partition = BlockCyclicPartition(n, 3)
+    form = MessageFormat(partition, 40, SparseEncoding("uint32", "float32"))
+    sums = HeldParts(partition.to_rows(acc_N, range(3)), range(3))
+    rows = form.codec.decode(kernels.move_largest_sums(sums, weights, form))
     for part in range(3):
         held = partition.part_range(part, 0).indices().numpy()
-        entries = selector.select_topk(
-            acc_N[held], 40, weights=partition.part_weights(part, weights)
-        )
-        assert_largest(entries, acc_N[held], dense_N[held])
+        entries = SparseEntries(rows.indices_MC[part].numpy(), rows.values_MC[part].numpy())
+        assert_largest(entries, acc_N.numpy()[held], dense_N[held])
 
 
 @pytest.mark.parametrize(

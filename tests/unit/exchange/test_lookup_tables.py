@@ -8,9 +8,10 @@ import torch.nn.functional as F
 from torch import nn
 
 from hpctrain import attach
+from hpctrain.compress.topk.matrices import COLUMNS, ROWS
+from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.exchange import Topk
 from hpctrain.exchange.topk.adam_rule import AdamRule
-from hpctrain.exchange.topk.lookup_tables import COLUMNS, ROWS
 from hpctrain.exchange.topk.topk_exchange import TopkExchange
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.threads import run_threads
@@ -43,8 +44,8 @@ def test_tables_are_found_and_restored(resumes_without_tables, monkeypatch):
     exchanges = {}
     build = TopkExchange.__init__
 
-    def build_and_keep(self, config, context):
-        build(self, config, context)
+    def build_and_keep(self, config, context, *arguments, **keys):
+        build(self, config, context, *arguments, **keys)
         exchanges[context.comm.rank] = self, context.flat.names
 
     def program(comm):
@@ -78,14 +79,14 @@ def test_tables_are_found_and_restored(resumes_without_tables, monkeypatch):
     [({}, 0.01, 100), ({0: ROWS}, 0.01, 2), ({0: ROWS}, 0.001, 1)],
 )
 def test_only_the_rare_rows_of_a_table_have_a_bounded_weight(tables, density, rare_weight):
-    rule = AdamRule(FlatModel(nn.Embedding(2, 32)), [0], density)
+    rule = AdamRule(FlatModel(nn.Embedding(2, 32)), [0], MatrixKernels("numpy"), density)
     rule.tables = tables
     rule.set_squares(torch.tensor([1e-4, 2 - 1e-4] + [1.0] * 32))
     assert rule.weights(0, 64).factors_F[0].item() == pytest.approx(rare_weight)
 
 
 def test_the_rare_columns_of_a_linear_layer_have_a_bounded_weight():
-    rule = AdamRule(FlatModel(nn.Linear(2, 32, bias=False)), [0], 0.01)
+    rule = AdamRule(FlatModel(nn.Linear(2, 32, bias=False)), [0], MatrixKernels("numpy"), 0.01)
     rule.tables = {0: COLUMNS}
     rule.set_squares(torch.tensor([1.0] * 32 + [1e-4, 2 - 1e-4]))
     assert rule.weights(0, 64).factors_F[32].item() == pytest.approx(2)

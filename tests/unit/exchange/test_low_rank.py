@@ -17,13 +17,14 @@ from contract.rig import ExchangeCase, ExchangeRig, ShapedParameters, assert_sam
 from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress import kernel_threads
 from hpctrain.compress.topk.factored_matrix import FactoredMatrix
+from hpctrain.compress.topk.matrices import ROWS
+from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
 from hpctrain.exchange.topk.adam_rule import AdamRule
-from hpctrain.exchange.topk.lookup_tables import ROWS
-from hpctrain.exchange.topk.low_rank import LowRankPart
+from hpctrain.exchange.topk.low_rank import LowRankPart, plan_bases
 from hpctrain.exchange.topk.node_defaults import NodeDefaults, choose_ranks
 from hpctrain.optimizer import AdamW
 from hpctrain.optimizer.sparse_adamw import _sum_added_squares
@@ -445,14 +446,16 @@ def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refu
 
 def digest_of_replicated_work(kernel):
     """Hash all that each rank computes itself from the summed factors."""
-    part = LowRankPart(dict(enumerate([(1031, 523)] * 2)), 4, torch.device("cpu"), kernel)
+    layout = plan_bases(dict(enumerate([(1031, 523)] * 2)), 4)
+    part = LowRankPart(layout, torch.device("cpu"), MatrixKernels(kernel))
     rng = np.random.default_rng(0)
     indices_K = np.arange(0, 1031 * 523, 37)
     entries = SparseVector(1031 * 523, indices_K, rng.random(len(indices_K), np.float32), kernel)
     digest = hashlib.sha256()
     for _ in range(4):
-        part._sums_F = rng.random(len(part.powers_F), np.float32) - 0.5
-        matrix = part.apply()[1]
+        part.bases.set_factors(torch.from_numpy(rng.random(layout.length, np.float32) - 0.5))
+        matrix = part.bases.part(1)
+        part.move_bases()
         sum_N = torch.ones(entries.n)
         matrix.add_to(sum_N, sum_N)
         digest.update(sum_N.numpy().tobytes() + part.powers_F.numpy().tobytes())
@@ -489,7 +492,7 @@ def test_a_processor_without_vector_instructions_computes_the_same_bits():
 def test_the_part_replaces_the_decay_except_for_a_vocabularys_output_layer(
     rows, is_lookup, has_part, needs_decay
 ):
-    rule = AdamRule(FlatModel(torch.nn.Linear(32, rows, bias=False)), [0])
+    rule = AdamRule(FlatModel(torch.nn.Linear(32, rows, bias=False)), [0], MatrixKernels("numpy"))
     rule.has_low_rank_part = has_part
     rule.tables = {0: ROWS} if is_lookup else {}
     assert rule.needs_decay == needs_decay

@@ -12,10 +12,10 @@ from contract.topk import TINY
 
 from hpctrain import attach
 from hpctrain.builders.exchange import build_exchange
-from hpctrain.compress.topk.error_feedback_gpu import GpuErrorFeedback
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
+from hpctrain.exchange.topk.node_sum import NodeSum
 from hpctrain.optimizer import AdamW, Sgd
 from hpctrain.params.flat import FlatModel
 from hpctrain.transport.dense_reducer import make_dense_reducer
@@ -129,7 +129,7 @@ def test_slice_leaders_with_adam_match_the_cpu(node_of, monkeypatch):
 def test_the_dense_steps_of_auto_stay_on_the_gpu(monkeypatch):
     """The seventh step is the first that tries the dense all-reduce."""
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
-    monkeypatch.delattr(GpuErrorFeedback, "dense_accumulator")
+    monkeypatch.delattr(NodeSum, "sum_whole")  # only the version for NCCL remains
 
     def program(comm, device):
         results = run_exchange(comm, device, Auto(**TINY, algorithm="owner"), MOMENTUM, steps=7)

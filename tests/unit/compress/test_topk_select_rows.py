@@ -1,4 +1,4 @@
-"""GPU top-k selection, run on the CPU, has static shapes and selects what the CPU's does."""
+"""The reference's top-k selection has static shapes and selects what the CPU's does."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hpctrain.compress.topk.select import TopkSelector
-from hpctrain.compress.topk.select_gpu import select_topk_row
+from hpctrain.compress.topk.select_rows import select_topk_in_rows
 
 
 def heavy_tailed(n: int, seed: int = 0) -> torch.Tensor:
@@ -19,10 +19,10 @@ def heavy_tailed(n: int, seed: int = 0) -> torch.Tensor:
 @pytest.mark.parametrize("n", [1, 2, 100, 10_000, 300_000])
 @pytest.mark.parametrize("density", [0.001, 0.01, 0.3, 1.0])
 @pytest.mark.parametrize("ties", [False, True])
-def test_the_gpu_selection_equals_the_exact_top_k(n, density, ties):
+def test_the_selection_equals_the_exact_top_k(n, density, ties):
     x_N = heavy_tailed(n).round() if ties else heavy_tailed(n)
     k = int(np.ceil(density * n))
-    row = select_topk_row(x_N, k)
+    row = select_topk_in_rows(x_N[None], k)
     expected = TopkSelector(n, kernel="numpy").select_topk(x_N.numpy(), k)
     assert row.indices_MC.shape == (1, k)
     np.testing.assert_array_equal(row.indices_MC[row.valid_MC].numpy(), expected.indices_K)
@@ -32,7 +32,7 @@ def test_the_gpu_selection_equals_the_exact_top_k(n, density, ties):
 def test_fewer_non_zeros_than_k_are_filled_up_with_zeros():
     x_N = torch.zeros(100_000)
     x_N[[5, 77_777]] = torch.tensor([1.0, -2.0])
-    row = select_topk_row(x_N, 100)
+    row = select_topk_in_rows(x_N[None], 100)
     assert row.valid_MC.tolist() == [[True] * 2 + [False] * 98]
     sent = torch.zeros(100_000).index_add_(0, row.indices_MC[0], row.values_MC[0])
     torch.testing.assert_close(sent, x_N)
@@ -42,4 +42,4 @@ def test_fewer_non_zeros_than_k_are_filled_up_with_zeros():
 def test_a_value_that_is_not_finite_is_selected(value):
     x_N = heavy_tailed(100_000)
     x_N[12_345] = value
-    assert not select_topk_row(x_N, 50).values_MC.isfinite().all()
+    assert not select_topk_in_rows(x_N[None], 50).values_MC.isfinite().all()

@@ -1,4 +1,4 @@
-"""The codecs for GPUs and for slice leaders write and read the messages of the CPU's codec."""
+"""The reference codec and the CPU's codec write and read each other's messages."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from hpctrain.compress.topk.select import SparseEntries
-from hpctrain.compress.topk.select_gpu import take_nonzero_rows
+from hpctrain.compress.topk.select_rows import SparseRows
 from hpctrain.compress.topk.sparse_codec import (
     CorruptMessageError,
     SparseEncoding,
@@ -31,8 +31,10 @@ def make_rows(scale=1.0):
     random = torch.Generator().manual_seed(0)
     indices_MC = torch.randint(N, (len(COUNTS), CAPACITY), generator=random)
     indices_MC[0, :4] = torch.tensor([0, 65_535, 65_536, N - 1])
-    wanted_MC = torch.arange(CAPACITY) < torch.tensor(COUNTS)[:, None]
-    return take_nonzero_rows(scale * torch.randn(N, generator=random), indices_MC, wanted_MC)
+    valid_MC = torch.arange(CAPACITY) < torch.tensor(COUNTS)[:, None]
+    indices_MC = indices_MC.sort().values
+    values_N = scale * torch.randn(N, generator=random)
+    return SparseRows(indices_MC, values_N[indices_MC].where(valid_MC, 0.0), valid_MC)
 
 
 def seal(rows):
