@@ -15,6 +15,7 @@ from contract.rig import ExchangeCase
 from torch import nn
 
 from hpctrain.builders.exchange import build_exchange
+from hpctrain.compress.topk.error_feedback import ErrorFeedback
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange as running
@@ -120,13 +121,13 @@ def test_a_bucket_that_horovod_has_summed_is_processed_during_backward(comm, mon
     flat = FlatModel(model, config.comes_last)
     make_reducer = partial(make_dense_reducer, device=flat.device, stall_check_s=None)
     exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer, Sgd()))
-    begin_selection, has_begun, seen = exchange._begin_selection, Event(), []
+    begin_step, has_begun, seen = ErrorFeedback.begin_step, Event(), []
 
-    def begin_and_report(*arguments):
-        begin_selection(*arguments)
+    def begin_and_report(*arguments, **keys):
+        begin_step(*arguments, **keys)
         has_begun.set()
 
-    monkeypatch.setattr(exchange, "_begin_selection", begin_and_report)
+    monkeypatch.setattr(ErrorFeedback, "begin_step", begin_and_report)
     model[0].weight.register_hook(lambda _: seen.append(has_begun.wait(60)))
     exchange.arm(0.1)
     model(torch.ones(32)).sum().backward()

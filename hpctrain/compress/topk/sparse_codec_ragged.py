@@ -87,6 +87,11 @@ class RaggedSparseCodec:
         if self.coding.value == "float32":
             section.view(np.float32)[used] = values_K
             return messages_MB, values_K
+        # torch converts to and from half precision ten times faster than NumPy.
+        if self.coding.value == "bfloat16":  # it has the range of float32, and so no scale
+            halves_K = torch.from_numpy(values_K).bfloat16()
+            section.view(np.int16)[used] = halves_K.view(torch.int16).numpy()
+            return messages_MB, halves_K.float().numpy()
         scales_M = self._choose_scales(counts_M, values_K)
         words.view(np.float32)[:, SCALE_WORD] = scales_M
         scales_K = _repeat(scales_M, counts_M)
@@ -95,8 +100,7 @@ class RaggedSparseCodec:
             is_negative_MC[used] = values_K < 0.0
             section[:] = np.packbits(is_negative_MC, axis=1, bitorder="little")
             return messages_MB, np.where(values_K < 0.0, -scales_K, scales_K)
-        # torch converts to and from half precision ten times faster than NumPy.
-        halves_K = torch.from_numpy(values_K / scales_K).to(_HALF_DTYPES[self.coding.value])
+        halves_K = torch.from_numpy(values_K / scales_K).half()
         section.view(np.int16)[used] = halves_K.view(torch.int16).numpy()
         return messages_MB, halves_K.float().numpy() * scales_K
 
@@ -121,7 +125,9 @@ class RaggedSparseCodec:
             values_K = np.where(bits_MC[used], -scales_K, scales_K)
         else:
             bits_K = torch.from_numpy(section.view(np.int16)[used])
-            values_K = bits_K.view(_HALF_DTYPES[self.coding.value]).float().numpy() * scales_K
+            values_K = bits_K.view(_HALF_DTYPES[self.coding.value]).float().numpy()
+            if self.coding.value == "float16":
+                values_K *= scales_K
         return RaggedEntries(counts_M, positions_K, values_K)
 
     def _find_used(self, counts_M: np.ndarray) -> np.ndarray | tuple[int, slice]:
@@ -134,9 +140,7 @@ class RaggedSparseCodec:
 
     def _choose_scales(self, counts_M: np.ndarray, values_K: np.ndarray) -> np.ndarray:
         """Return each message's float32 scale, as `BatchedSparseCodec` chooses it."""
-        scales_M = np.ones(len(counts_M), np.float32)
-        if self.coding.value == "bfloat16":
-            return scales_M
+        scales_M = np.zeros(len(counts_M), np.float32)
         has_entries_M = counts_M > 0
         starts = (counts_M.cumsum() - counts_M)[has_entries_M]
         magnitudes_K = np.abs(values_K)
@@ -144,9 +148,9 @@ class RaggedSparseCodec:
             sums = np.add.reduceat(magnitudes_K, starts, dtype=np.float64)
             scales_M[has_entries_M] = sums / counts_M[has_entries_M]
         else:
-            largest = np.maximum.reduceat(magnitudes_K, starts)
-            powers = (largest.view(np.uint32) & _EXPONENT_MASK).view(np.float32)
-            scales_M[has_entries_M] = np.maximum(powers, 2.0**-106) * 2.0**-14
+            scales_M[has_entries_M] = np.maximum.reduceat(magnitudes_K, starts)
+            powers_M = (scales_M.view(np.uint32) & _EXPONENT_MASK).view(np.float32)
+            scales_M[:] = np.maximum(powers_M, 2.0**-106) * 2.0**-14
         return scales_M
 
 

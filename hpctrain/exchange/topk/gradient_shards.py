@@ -1,8 +1,8 @@
 """Assigns gradient shards to ranks for top-k, and owns their shared memory and residuals.
 
 Each bucket is split into shards, one for each rank of the smallest sender (`exchange/senders.py`).
-A shard's messages arrive in shared memory, where all ranks of the sender read
-them. Each rank's part of that memory holds:
+A shard's messages arrive in shared memory, where all ranks of the sender read them.
+Each rank's part of that memory holds:
 
     its gradient (on CPUs) | a row of statistics per bucket | an inbox and a residual per bucket
 

@@ -465,6 +465,8 @@ class TopkExchange(Exchange):
         if self._step.low_rank:
             self._step.low_rank.load_state(state)
         self._policy.restore_k_and_modes(state.counters)
+        if self._armed:  # a change of the loss scale loads a state, and may have reset each k
+            self._policy.counts.set_counts_for_step(self._step.number)
 
     def _on_bucket_ready(self, bucket: int) -> None:
         """Start communicating a gradient bucket, once backward has computed all its gradients."""

@@ -4,6 +4,6 @@
     slice_routes_host.py    sends along these routes over MPI, for top-k
     slice_routers.py        sends along them over MPI or NCCL, for 4 bits
 
-What a leader does with a sum depends on the method: `exchange/topk/slice_leaders.py` selects its
-largest elements, and `compress/int4/allreduce.py` rounds it.
+What a leader does with a sum depends on the method: `exchange/topk/step.py` selects its largest
+elements, and `compress/int4/allreduce.py` rounds it.
 """

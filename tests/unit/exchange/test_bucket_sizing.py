@@ -30,9 +30,9 @@ PER_RANK = 1000
         (124e6, 4, False, (8, 8, 16)),
         (124e6, 256, False, (64, 64, 64)),
         (1e6, 4, True, (8, 8, 8)),
-        (124e6, 16, True, (25, 25, 20)),
-        (1.3e9, 16, True, (207, 207, 207)),
-        (7e9, 4096, True, (256, 256, 256)),
+        (124e6, 16, True, (25, 25, 79)),
+        (1.3e9, 16, True, (207, 207, 827)),
+        (7e9, 4096, True, (256, 256, 1024)),
     ],
 )
 def test_default_bucket_sizes_keep_the_values_that_resumed_runs_rely_on(

@@ -129,9 +129,10 @@ def test_slice_leaders_with_adam_match_the_cpu(node_of, monkeypatch):
 def test_the_dense_steps_of_auto_stay_on_the_gpu(monkeypatch):
     """The seventh step is the first that tries the dense all-reduce."""
     monkeypatch.setattr(topk_exchange, "MIN_THREADED_PARAMS", 0)
-    monkeypatch.delattr(NodeSum, "sum_whole")  # only the version for NCCL remains
 
     def program(comm, device):
+        if device == "cuda":  # leave only the version for NCCL
+            monkeypatch.setattr(NodeSum, "sum_whole", None)
         results = run_exchange(comm, device, Auto(**TINY, algorithm="owner"), MOMENTUM, steps=7)
         assert results["density"] == 1.0
         assert not results["residual"].any()
