@@ -19,14 +19,6 @@ def pinned_copy(values: Tensor, device: torch.device) -> Tensor:
     return empty_host_buffer(values.shape, values.dtype, device).copy_(values)
 
 
-def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
-    """Copy a host tensor to a GPU without blocking the host, or return it if `device` is a CPU."""
-    if device.type == "cpu":
-        return values
-    with torch.cuda.device(device):  # pinning would open a context on the current GPU
-        return pinned_copy(values, device).to(device, non_blocking=True)
-
-
 class AsyncHostCopy:
     """Non-blocking copy of a tensor from the GPU to the CPU, to be polled or waited for.
 
@@ -73,4 +65,5 @@ def upload(values: np.ndarray, device: torch.device) -> Tensor:
     """Copy an array to `device` without blocking the host. A CPU shares the array's memory."""
     if device.type == "cpu":
         return torch.from_numpy(values)
-    return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)
+    with torch.cuda.device(device):  # pinning would open a context on the current GPU
+        return pinned_copy(torch.from_numpy(values), device).to(device, non_blocking=True)

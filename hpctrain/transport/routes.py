@@ -29,10 +29,6 @@ from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 
 Messages = Generator[AsyncOpHandle, None, np.ndarray]
 """A task that yields the handles to wait on, and returns (R, B) messages on the host."""
-Encoder = Callable[[Sequence[int], np.ndarray | None], Messages]
-"""Adds the received messages to some parts, equally many to each and in their order, and encodes
-one message for each of these parts. What the messages do not hold stays in the parts.
-"""
 _Hop = TypeVar("_Hop")
 _Rows = TypeVar("_Rows", np.ndarray, Tensor)
 
@@ -86,7 +82,9 @@ def reduce_along(
 
     Args:
         route: The hops.
-        encode: See `Encoder`.
+        encode: Adds the received messages to some parts, equally many to each and in their order,
+            and encodes one message for each of these parts. What the messages do not hold stays
+            in the parts.
         send: Takes a hop and its messages, and returns those that arrive. With the default, this
             is a task of `run_together`.
 

@@ -26,13 +26,14 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from hpctrain.compress.int4 import levels
 from hpctrain.compress.int4.levels import CHUNK, CHUNK_BYTES, CODE_BYTES, SCALE_BYTES, A, B
 from hpctrain.compress.int4.slices import Slices, find_runs
-from hpctrain.transport.pinned_memory import copy_to_device
+from hpctrain.transport.pinned_memory import upload
 
 _HOST = torch.device("cpu")
 _HOST_BLOCK_CHUNKS = 256
@@ -119,8 +120,7 @@ class Int4Codec(Codec):
         self, device: torch.device = _HOST, block_chunks: int = _HOST_BLOCK_CHUNKS
     ) -> None:
         self._block_chunks = block_chunks
-        thresholds_T = torch.tensor(levels.THRESHOLDS, dtype=torch.float32, device=_HOST)
-        self._thresholds_T = copy_to_device(thresholds_T, device)
+        self._thresholds_T = upload(np.array(levels.THRESHOLDS, np.float32), device)
         if device.type == "cpu":
             self.kernel = "numpy"  # the name of every fallback in `numba_fallback.py`
 

@@ -22,7 +22,7 @@ from hpctrain.compress.int4.slices import Slices
 from hpctrain.compress.kernel_threads import map_over_ranges
 from hpctrain.compress.numba_fallback import INT4, Kernel, choose_numba_or_numpy
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.pinned_memory import copy_to_device
+from hpctrain.transport.pinned_memory import upload
 
 TRITON_CONSTANTS = {"ROWS": 4, "num_warps": 1}
 """A program has four chunks. With one warp, it reduces them without barriers."""
@@ -138,8 +138,7 @@ class TritonInt4Codec(Int4Codec):
         """Return the (L,) indices of slices on the GPU, where they stay for later steps."""
         key = tuple(parts)
         if key not in self._uploaded_parts:
-            parts_L = torch.tensor(key, device="cpu")
-            self._uploaded_parts[key] = copy_to_device(parts_L, self._device)
+            self._uploaded_parts[key] = upload(np.array(key, np.int64), self._device)
         return self._uploaded_parts[key]
 
     def _launch(self, name: str, slices: Slices, n_rows: int, *arguments: Tensor | float) -> None:

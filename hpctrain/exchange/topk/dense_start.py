@@ -20,7 +20,7 @@ from hpctrain.compress.int4.codec import Codec
 from hpctrain.compress.int4.levels import CHUNK_BYTES, LEVELS
 from hpctrain.compress.int4.slices import Slices
 from hpctrain.transport.communicator import AsyncOpHandle
-from hpctrain.transport.pinned_memory import AsyncHostCopy, copy_to_device
+from hpctrain.transport.pinned_memory import AsyncHostCopy, upload
 from hpctrain.transport.routes import Messages, Route, reduce_along
 
 
@@ -37,12 +37,9 @@ def allreduce_in_4_bits(
     slices = Slices.of_whole_chunks(len(acc_N), len(all_parts))
     n_bytes = codec.message_bytes(slices.longest)
 
-    def upload(messages_RB: np.ndarray) -> Tensor:
-        return copy_to_device(torch.from_numpy(messages_RB), acc_N.device)
-
     def encode(parts: Sequence[int], received_RB: np.ndarray | None) -> Messages:
         messages_LB = acc_N.new_empty(len(parts), n_bytes, dtype=torch.uint8)
-        summands_RB = messages_LB[:0] if received_RB is None else upload(received_RB)
+        summands_RB = messages_LB[:0] if received_RB is None else upload(received_RB, acc_N.device)
         codec.encode(acc_N, slices, parts, summands_RB, messages_LB)
         copy = AsyncHostCopy(messages_LB)
         del messages_LB, summands_RB  # all buckets wait at once, so none may hold GPU memory
@@ -50,7 +47,7 @@ def allreduce_in_4_bits(
         return copy.wait_and_get_tensor().numpy()
 
     sums_MB = yield from reduce_along(route, encode)
-    codec.decode(upload(sums_MB), slices, sum_N)
+    codec.decode(upload(sums_MB, acc_N.device), slices, sum_N)
     # Any inf or NaN shows in its chunk's scale, which the host can read without waiting.
     scale_bits_C = sums_MB.reshape(-1, CHUNK_BYTES).view(np.int16)[:, 0]
     scales_C = torch.from_numpy(scale_bits_C).view(torch.bfloat16)
