@@ -6,8 +6,8 @@ One process runs hpctrain's own code as one of 4 x 4 ranks, for a GPT of 1.3 bil
 Meta tensors, which have shapes but no values, stand for the GPU's memory. The main counts are in
 docs/benchmarks/overhead.md.
 
-Views and allocations do not count as operations, and a Triton kernel's traffic is the size of its
-arguments. A 4-bit step includes the copies from DDP's buckets and back. A round's peak includes
+Views and allocations do not count as operations, and `kernels.py` gives a Triton kernel's traffic.
+A 4-bit step includes the copies from DDP's buckets and back. A round's peak includes
 `track.average()`, but no checkpoint.
 """
 

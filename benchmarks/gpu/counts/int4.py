@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from unittest.mock import patch
 
 import torch
 
 from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
+from benchmarks.gpu.counts.kernels import counting_launches
 from hpctrain.builders.exchange import build_exchange
-from hpctrain.compress import triton_launch
 from hpctrain.exchange import Dense
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import DenseExchange
@@ -29,13 +28,7 @@ def count_step(job: Job, config: Dense) -> tuple[int, float]:
     def make_reducer(backend: str, wire: str, names: list[str], scatter: bool) -> NcclReducer:
         return NcclReducer(comm, names=names, device=flat.device)
 
-    def launch(name: str, _grid: object, *arguments: object, **_: int) -> None:
-        counter.record(name.rpartition(".")[2], *arguments)
-
-    with (
-        count_on_meta_gpu(comm) as counter,
-        patch.multiple(triton_launch, launch=launch, find_kernel_failure=lambda *_: ""),
-    ):
+    with count_on_meta_gpu(comm) as counter, counting_launches(counter):
         exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
         assert isinstance(exchange, DenseExchange)
         for _ in range(2):  # the first step allocates

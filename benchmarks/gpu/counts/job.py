@@ -15,9 +15,10 @@ from torch import Tensor
 from torch.utils import dlpack
 
 from benchmarks.gpu.counts.counter import DeviceCounter
-from benchmarks.gpu.models import VOCABULARY, build_gpt
+from benchmarks.gpu.models import VOCABULARY, build_gpt, resnet50
 from hpctrain.compress import triton_launch
 from hpctrain.custom_loop.ddp.flat_model import DdpFlatModel
+from hpctrain.data.spec import Spec
 from hpctrain.transport import nccl_reducer
 from tests.support.fake_communicator import FakeCommunicator
 
@@ -37,15 +38,25 @@ class Job:
     ) -> DdpFlatModel:
         """Return the model on the meta device, flattened as by `track`; `untied` adds a head."""
         with torch.device("meta"):
-            module = build_gpt(self.layers, self.width, self.width, self.vocabulary)
+            module = self.build_module()
             if untied:
                 module.head = torch.nn.Linear(self.width, self.vocabulary, bias=False)
         with patch.object(dlpack, "from_dlpack", lambda tensor: tensor):  # it needs real memory
             return DdpFlatModel(module, comes_last, list(module.parameters()))
 
+    def build_module(self) -> torch.nn.Module:
+        return build_gpt(self.layers, self.width, self.width, self.vocabulary)
+
     def build_communicator(self) -> FakeCommunicator:
         """Return the world of one rank, to which all others seem to send what it sends."""
         return FakeCommunicator.for_simulated_cluster(self.nodes, self.ranks_per_node)
+
+
+class ResNetJob(Job):
+    """A job that trains ResNet-50 instead."""
+
+    def build_module(self) -> torch.nn.Module:
+        return resnet50(Spec("classification", (3, 224, 224), "float32", 1000))
 
 
 @contextmanager

@@ -12,16 +12,18 @@ import numpy as np
 import torch
 
 from benchmarks.gpu.counts.counter import DeviceCounter
-from benchmarks.gpu.counts.job import Job, count_on_meta_gpu
+from benchmarks.gpu.counts.job import Job, ResNetJob, count_on_meta_gpu
+from benchmarks.gpu.counts.kernels import counting_launches
 from hpctrain.builders.exchange import build_exchange
 from hpctrain.compress.topk.sparse_codec import seal_messages
 from hpctrain.exchange import Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk import sparse_collective, topk_exchange
+from hpctrain.exchange.topk import shard_step, topk_exchange
 from hpctrain.exchange.topk.group_routing import GroupRouting
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
-from hpctrain.exchange.topk.slice_leaders import SliceLeaders
+from hpctrain.exchange.topk.sparse_collective import SparseCollective
+from hpctrain.optimizer import Sgd
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.transport.multi_leader.slice_routes_host import HostRoutes
 from hpctrain.transport.nccl_reducer import NcclReducer
@@ -31,18 +33,19 @@ DISTILGPT2 = Job(layers=6, width=768)
 
 
 def count_step(
-    job: Job, *, adam: bool = False, group_nodes: int = 1, **keys: Any
+    job: Job, *, adam: bool = False, group_nodes: int = 1, sgd: Sgd | None = None, **keys: Any
 ) -> tuple[DeviceCounter, int]:
     """Return the counts of a step of `Topk(**keys)`, and the number of parameters.
 
     The copies from DDP's buckets and back are included, and with `adam` so is the rule for Adam.
     The peak leaves out the optimizer's state. With `group_nodes` > 1, there are slice leaders.
+    With `sgd`, top-k applies that optimizer as in a configured run, which has no DDP.
     """
-    config = Topk(gives="gradient", **keys)
+    config = Topk(gives="update" if sgd else "gradient", **keys)
     flat = job.build_model(config.comes_last)
     comm = job.build_communicator()
     comm.any_thread = False  # the counter sees only this thread
-    gradients = {p: torch.empty_like(p).view(-1) for p in reversed(flat.parameters)}
+    gradients = {p: torch.empty_like(p).view(-1) for p in reversed(flat.parameters) if not sgd}
     by_position = {i: torch.empty_like(p) for i, p in enumerate(flat.parameters) if adam}
     moments = {i: FirstMoment(torch.empty_like(g), 0.9) for i, g in by_position.items()}
 
@@ -51,10 +54,11 @@ def count_step(
 
     with (
         count_on_meta_gpu(comm) as counter,
-        patch.object(sparse_collective, "seal_messages", _seal_empty_messages),
+        counting_launches(counter, 1.0 if config.dense_steps else config.density),
+        patch.object(shard_step, "seal_messages", _seal_empty_messages),
         _in_groups_of(group_nodes),
     ):
-        exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer))
+        exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer, sgd))
         exchange.enable_adam_rule(moments)
         for _ in range(2):  # the first step allocates
             counter.reset()
@@ -64,7 +68,8 @@ def count_step(
             exchange.finish()
             exchange.apply(keep=True)
             for parameter, gradient_N in gradients.items():
-                gradient_N.copy_(flat.get_gradient(parameter))
+                if (sum_N := flat.get_gradient(parameter)) is not gradient_N:  # as torch skips it
+                    gradient_N.copy_(sum_N)
             if exchange.adam_rule:
                 with exchange.adam_rule.paying_overdue_momentum(moments, by_position):
                     pass  # the optimizer's step is not counted
@@ -76,6 +81,10 @@ def _adams_defaults(job: Job) -> dict[str, Any]:
     defaults = NodeDefaults(shapes=[(job.width, job.width)])
     defaults.choose(Topk(gives="gradient"), job.nodes)
     return {**(defaults.chosen or {}), "dense_steps": 0}
+
+
+def _adams_keys(job: Job) -> dict[str, Any]:
+    return {**_adams_defaults(job), "adam": True}
 
 
 def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
@@ -93,20 +102,22 @@ def count_peaks(job: Job, **keys: Any) -> tuple[float, float]:
 def _in_groups_of(group_nodes: int) -> Iterator[None]:
     """Give the exchanges of a `with` block slice leaders, which one rank alone cannot plan."""
 
-    def plan_routes(config: Topk, context: ExchangeContext, senders: Senders) -> GroupRouting:
-        routing = GroupRouting(config, context, senders)
+    def plan_routes(
+        config: Topk, context: ExchangeContext, senders: Senders, kind: type[SparseCollective]
+    ) -> GroupRouting:
+        routing = GroupRouting(config, context, senders, kind)
         if group_nodes > 1:
             group_of = [node // group_nodes for node in range(senders.count)]
             n_groups = group_of[-1] + 1
             gathers = config.choose_collective(n_groups) == "gather"
             routes = HostRoutes(senders.phase_comms[0], group_of)
-            routing.leaders = SliceLeaders(n_groups, gathers, routes)
+            routing.collective = SparseCollective(senders.count, n_groups, gathers, routes)
         return routing
 
     with (
         patch.object(topk_exchange, "GroupRouting", plan_routes),
         # A leader gets zeros in the place of the other nodes' messages.
-        patch.object(sparse_collective, "validate_messages", lambda *_: True),
+        patch.object(shard_step, "validate_messages", lambda *_: True),
     ):
         yield
 
@@ -118,16 +129,26 @@ def _seal_empty_messages(messages_MB: np.ndarray, *header: Any) -> None:
 
 
 def rows(job: Job) -> Iterator[tuple[str, str]]:
-    for nodes, adam in ((job.nodes, False), (4 * job.nodes, False), (job.nodes, True)):
-        keys = _adams_defaults(job) if adam else {}
-        counter, n_params = count_step(replace(job, nodes=nodes), adam=adam, **keys)
-        name = f"A top-k step on {nodes} nodes"
-        if adam:
-            name += " with the rule for Adam"
-        yield f"{name}: device operations", f"{counter.operations.total():,}"
-        traffic = counter.traffic_bytes / n_params
-        yield f"{name}: device traffic per parameter", f"{traffic:.0f} bytes"
-        yield f"{name}: bytes between a GPU and the host", f"{counter.transfer_bytes / 1e6:.0f} MB"
+    small = replace(job, layers=12, width=768)
+    leaders = replace(job, nodes=4 * job.nodes)
+    momentum = Sgd(momentum=0.9, weight_decay=1e-4)
+    cases: dict[str, tuple[Job, dict[str, Any]]] = {
+        "for AdamW": (job, _adams_keys(job)),
+        "for AdamW on 64 nodes": (replace(job, nodes=64), _adams_keys(replace(job, nodes=64))),
+        "for AdamW, with slice leaders": (leaders, _adams_keys(leaders) | {"group_nodes": 4}),
+        "for AdamW, in the dense start": (job, _adams_keys(job) | {"dense_steps": 2}),
+        "for AdamW, with the reference": (job, _adams_keys(job) | {"gpu_kernel": "torch"}),
+        "for AdamW and 124 million parameters": (small, _adams_keys(small)),
+        "for ResNet-50 with SGD": (ResNetJob(), {"sgd": momentum}),
+    }
+    for name, (sizes, keys) in cases.items():
+        for gpus in (job.ranks_per_node, 1):
+            counter, n_params = count_step(replace(sizes, ranks_per_node=gpus), **keys)
+            launches = f"{counter.operations.total():,} launches"
+            traffic = f"{counter.traffic_bytes / n_params:.0f} bytes per parameter"
+            transfers = f"{counter.transfer_bytes / 1e6:.0f} MB to and from the host"
+            quantity = f"A top-k step {name}, with {gpus} GPU(s) per node"
+            yield quantity, f"{launches}, {traffic}, {transfers}"
     for model, sizes in (("", job), (" of distilgpt2's size", DISTILGPT2)):
         for gpus in (1, job.ranks_per_node):
             start, later = count_peaks(replace(sizes, ranks_per_node=gpus))

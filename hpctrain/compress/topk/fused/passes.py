@@ -184,7 +184,7 @@ def move(
         tl.store(column_sums, column_squares, (columns < width) & is_described)
 
 
-@triton.jit(do_not_specialize=["n_matrices", "divisor", "found_inf"])
+@triton.jit(do_not_specialize=["n_matrices", "counts", "divisor", "found_inf"])
 def add_overdue(table, n_matrices, counts, marks, sign, divisor, found_inf):
     """Add `sign` times the overdue share of the marked elements of gradients to their moments.
 
