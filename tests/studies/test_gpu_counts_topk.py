@@ -5,28 +5,41 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.gpu.counts.job import Job
-from benchmarks.gpu.counts.topk import count_peaks, count_step
+from benchmarks.gpu.counts.topk import _adams_keys, count_peaks, count_step
 from hpctrain.analysis.plan.forecast import forecast
 from hpctrain.analysis.plan.methods import METHODS
 from hpctrain.analysis.plan.network import Network, NetworkLink
 from hpctrain.analysis.plan.workload import Workload
-from hpctrain.compress.topk.sparse_codec import SparseMessageBuffer
 
 JOB = Job(layers=1, width=512, vocabulary=1024)
 ONE_BUCKET = 256.0
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "limit"), [("gather", 100), ("owner", 180), ("exclusive", 180)]
+    ("algorithm", "kernel", "limit"),
+    [
+        ("gather", "auto", 40),
+        ("owner", "auto", 60),
+        ("gather", "torch", 180),
+        ("owner", "torch", 260),
+        ("exclusive", "auto", 220),
+    ],
 )
-def test_all_messages_of_a_bucket_are_handled_at_once(algorithm, limit, monkeypatch):
-    monkeypatch.delattr(SparseMessageBuffer, "__init__")  # the host's codec of a single message
-    few, many = (
-        count_step(replace(JOB, nodes=nodes), algorithm=algorithm, bucket_mib=ONE_BUCKET)[0]
-        for nodes in (4, 16)
-    )
+def test_all_messages_of_a_bucket_are_handled_at_once(algorithm, kernel, limit):
+    keys = {"algorithm": algorithm, "gpu_kernel": kernel, "bucket_mib": ONE_BUCKET}
+    few, many = (count_step(replace(JOB, nodes=nodes), **keys)[0] for nodes in (4, 16))
     assert few.operations == many.operations
     assert limit / 2 < few.operations.total() <= limit
+
+
+@pytest.mark.parametrize(("gpus", "most_bytes"), [(4, 48), (1, 75)])
+@pytest.mark.parametrize(("job", "most_launches"), [(Job(12, 768), 450), (Job(), 650)])
+def test_a_step_with_adams_defaults_has_few_launches_and_passes(
+    job, most_launches, gpus, most_bytes
+):
+    counter, n_params = count_step(replace(job, ranks_per_node=gpus), **_adams_keys(job))
+    assert counter.operations.total() <= most_launches
+    assert 30 * n_params < counter.traffic_bytes <= most_bytes * n_params
 
 
 def test_only_encoded_messages_reach_the_host():

@@ -42,11 +42,9 @@ LAUNCH_S = 20e-6
 """The host's time for one launch of a kernel, a copy or a collective, as measured with an H200."""
 _GPU_BYTES_PER_NS = 1500.0
 # What `benchmarks.gpu.counts` counts in a step. Top-k's figures are those of Adam's defaults.
-_TOPK_BUCKETS = 8
-_TOPK_LAUNCHES_PER_BUCKET = 40
-_TOPK_LAUNCHES_PER_STEP = 60
-_TOPK_BYTES_WITH_ONE_GPU = 66.0
-_TOPK_BYTES_WITH_FOUR_GPUS = 46.0
+_TOPK_LAUNCHES = 335
+_TOPK_BYTES_WITH_ONE_GPU = 49.0
+_TOPK_BYTES_WITH_FOUR_GPUS = 37.0
 _TOPK_NODE_BYTES = (_TOPK_BYTES_WITH_ONE_GPU - _TOPK_BYTES_WITH_FOUR_GPUS) / (1 - 1 / 4)
 """The part of that traffic which the GPUs of a node divide among them."""
 _INT4_LAUNCHES = 487
@@ -191,7 +189,7 @@ METHODS = (
         configured_cpu_ns=2.0,  # the sum stays sparse, and DDP makes no copy
         gpu_ns=(_TOPK_BYTES_WITH_ONE_GPU - _TOPK_NODE_BYTES) / _GPU_BYTES_PER_NS,
         node_gpu_ns=_TOPK_NODE_BYTES / _GPU_BYTES_PER_NS,
-        gpu_launches=_TOPK_BUCKETS * _TOPK_LAUNCHES_PER_BUCKET + _TOPK_LAUNCHES_PER_STEP,
+        gpu_launches=_TOPK_LAUNCHES,
         node_memory=14.0,  # two residuals, and 6 to select in a matrix of half the parameters
         group_memory=8.0,
         rank_memory=6.0,  # the flat gradient, and 2 for that matrix's squares in the rule for Adam

@@ -106,7 +106,7 @@ def test_a_step_needs_no_variant_of_a_kernel_that_the_check_has_not_run(monkeypa
         counts, "counting_launches", lambda *given: _launching(count_launches(*given), launch)
     )
     for job in (Job(1, 192, 1001, 3, 3), Job(2, 512, 64, 16, 1), Job(1, 64, 1 << 25, 2, 1)):
-        counts.count_step(job, adam=True, low_rank=8, index="elias_fano", values="log4")
+        counts.count_step(job, adam=True, density=0.02, low_rank=8, index="elias_fano", values="log4")
         counts.count_step(job, sgd=Sgd(momentum=0.9, weight_decay=0.1))
     assert len(used) > 15
     assert used <= checked
@@ -153,9 +153,8 @@ def test_a_run_without_triton_says_so_and_trains(monkeypatch, tmp_path, capsys):
         monkeypatch.setattr(triton_launch, "_find_kernel", lambda _: __import__("no_triton"))
         folder = tmp_path / "auto"
         assert train() == expected
-    printed = capsys.readouterr()
-    assert printed.err.count("warning: the Triton kernels failed on 2 of 2 ranks") == 1
-    assert "selected with torch (the Triton kernels failed" in " ".join(printed.out.split())
+    assert capsys.readouterr().err.count("warning: the Triton kernels failed on 2 of 2 ranks") == 1
+    assert "selected with torch (the Triton kernels failed" in (folder / "env.json").read_text()
 
 
 def test_auto_passes_the_choice_of_kernels_on_to_the_dense_all_reduce():

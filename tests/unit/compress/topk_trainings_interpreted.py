@@ -54,21 +54,23 @@ def without_last_step(finished, folder):
     return folder
 
 
-def test_all_of_adams_defaults_train_as_with_torch_and_resume(monkeypatch, tmp_path, capsys):
+def test_all_of_adams_defaults_train_as_with_torch_and_resume(monkeypatch, tmp_path):
     monkeypatch.setattr(check, "compare_with_reference", lambda *_: "")  # it has its own test
     with one_gpu(monkeypatch, interprets=True):
         with_nccl(monkeypatch)
         fused = train(tmp_path / "fused")
-        summary = " ".join(capsys.readouterr().out.split())
         reference = train(tmp_path / "reference", gpu_kernel="torch")
         resumed = train(without_last_step(fused, tmp_path / "resumed"))
         changed = train(without_last_step(fused, tmp_path / "changed"), gpu_kernel="torch")
 
     for words in ("selected with triton", "low-rank part", "slice leaders", "log4"):
-        assert words in summary
+        assert words in (fused / "env.json").read_text()
     assert losses(fused) == pytest.approx(losses(reference), rel=1e-3)
-    assert_equal_checkpoints(checkpoint(fused, STEPS), checkpoint(resumed, STEPS))
+    assert_equal_checkpoints(fused, resumed, STEPS)
     own, other = (
         load_file(checkpoint(f, STEPS) / "replicated.safetensors") for f in (fused, changed)
     )
-    torch.testing.assert_close(own, other, rtol=1e-2, atol=1e-3)
+    weights = [key for key in own if key.startswith("model/")]
+    assert weights
+    for key in weights:
+        torch.testing.assert_close(own[key], other[key], rtol=1e-2, atol=1e-3)

@@ -38,11 +38,11 @@ RANGES = tl.constexpr(8)
 HISTOGRAMS = tl.constexpr(64)
 
 
-@triton.jit(do_not_specialize=["acc", "gradient", "params", "n", "terms"])
+@triton.jit(do_not_specialize=["acc", "gradient", "parameters", "n", "terms"])
 def accumulate(
     acc,
     gradient,
-    params,
+    parameters,
     velocity,
     next_velocity,
     residual,
@@ -60,7 +60,7 @@ def accumulate(
     earlier = tl.load(residual + indices, exists & ((terms & 4) != 0), 0.0)
     direction = tl.load(gradient + indices, exists) * clip
     if (terms & 1) != 0:
-        direction += tl.load(params + indices, exists) * weight_decay
+        direction += tl.load(parameters + indices, exists) * weight_decay
     if (terms & 2) != 0:
         moved = tl.load(velocity + indices, exists) * momentum + direction
         tl.store(next_velocity + indices, moved, exists)
