@@ -10,7 +10,8 @@ are distinct, and ties go to the lowest indices. A selection keeps the keys from
 
 The sample affects only the speed. Each row has a search for the keys that fit into its message. A
 sender's rows have one more search together, for the k largest of the shard. A search's record in
-`work` holds the words below, the range that each round has counted, and that round's histogram.
+`work` holds the words below, the range that each round has counted, and three histograms. A round
+reads the last one's histogram, fills its own, and zeros the next one's.
 """
 
 import triton
@@ -126,9 +127,15 @@ def _weigh_tile(plan, lines, matrices, first_index, distances):
     return weights
 
 
+@triton.jit
+def _find_keys(keys, tiles):
+    """Return the room of this row's tiles. Those that only fill a group lie beyond the end."""
+    return keys + (tiles * tl.num_programs(1) + tl.program_id(1)) * TILE
+
+
 @triton.jit(do_not_specialize=["vector", "is_retry"])
 def collect_candidates(vector, lines, matrices, plan, work, keys, counts, is_retry):
-    """Write each tile's candidates to the start of its place in `keys`, by ascending index."""
+    """Write each tile's candidates to the start of its room in `keys`, by ascending index."""
     row = tl.program_id(1).to(tl.int64)
     record, wanted = find_leading_search(plan, work, row)
     bound = tl.load(record + BOUND).to(tl.int32)
@@ -160,7 +167,7 @@ def collect_candidates(vector, lines, matrices, plan, work, keys, counts, is_ret
             is_candidate = (magnitudes >= bound) & exists
             ends = tl.cumsum(is_candidate.to(tl.int32), 0)
             found = ((magnitudes.to(tl.int64) + 1) << index_bits) - 1 - first_index - distances
-            tl.store(keys + place * TILE + (ends - 1), found, is_candidate)
+            tl.store(_find_keys(keys, tile) + (ends - 1), found, is_candidate)
             count = tl.max(ends)
         tl.store(counts + place, count)
         total += count
@@ -212,17 +219,16 @@ def narrow_range(plan, work, record, wanted, round):
 
 @triton.jit
 def _find_histogram(record, round):
-    return (record + HISTOGRAMS).to(tl.pointer_type(tl.int32)) + round * BINS
+    return (record + HISTOGRAMS).to(tl.pointer_type(tl.int32)) + round % 3 * BINS
 
 
 @triton.jit
 def find_candidates(plan, keys, counts):
     """Return this program's (tiles,) places, their counts, and (tiles, SLOTS) pointers to keys."""
-    places = tl.program_id(1).to(tl.int64) * tl.load(plan + lookup.N_TILES)
-    places += tl.program_id(0) * TILES_PER_GROUP
-    tiles = places + tl.arange(0, TILES_PER_GROUP)
-    pointers = keys + tiles[:, None] * TILE + tl.arange(0, SLOTS)[None, :]
-    return tiles, tl.load(counts + tiles), pointers
+    tiles = tl.program_id(0).to(tl.int64) * TILES_PER_GROUP + tl.arange(0, TILES_PER_GROUP)
+    places = tl.program_id(1) * tl.load(plan + lookup.N_TILES) + tiles
+    pointers = _find_keys(keys, tiles)[:, None] + tl.arange(0, SLOTS)[None, :]
+    return places, tl.load(counts + places), pointers
 
 
 @triton.jit
@@ -241,6 +247,7 @@ def _count_for_search(plan, work, record, wanted, keys, counts, round):
         tl.store(counted + 1, span)
         tl.store(counted + 2, shift)
         tl.store(counted + 3, wanted)
+        tl.store(_find_histogram(record, round + 1) + tl.arange(0, BINS), 0, wanted > 0)
     if wanted > 0:
         histogram = _find_histogram(record, round)
         _, n_keys, pointers = find_candidates(plan, keys, counts)

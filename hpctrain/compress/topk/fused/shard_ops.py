@@ -137,7 +137,8 @@ class TritonKernels(TopkKernels):
         lines = self._find_weights(weights)
         work = vector.new_zeros((n_rows + 1) * tables.SEARCH_WORDS, dtype=torch.int64)
         # Only the start of each tile's room is written, unless the sample has misled.
-        keys = vector.new_empty(n_rows * n_tiles * tables.TILE, dtype=torch.int64)
+        room = math.ceil(partition.longest / tables.TILE) * tables.TILE
+        keys = vector.new_empty(n_rows * room, dtype=torch.int64)
         counts = vector.new_empty(n_rows * (2 * n_tiles + n_groups), dtype=torch.int32)
         messages_LB = vector.new_zeros((n_rows, form.nbytes), dtype=torch.uint8)
         search = plan, work, keys, counts

@@ -22,9 +22,8 @@ TILES_PER_GROUP = 32
 """The tiles that one program scans, and those whose candidates one program visits."""
 BIN_BITS = 12
 """The bits of a threshold that one round of counting determines."""
-MAX_ROUNDS = 7
-SEARCH_WORDS = 64 + MAX_ROUNDS * (1 << BIN_BITS) // 2
-"""The int64 words in which a search keeps its state, and its int32 histograms."""
+SEARCH_WORDS = 64 + 3 * (1 << BIN_BITS) // 2
+"""The int64 words in which a search keeps its state, and three int32 histograms."""
 SAMPLES = 8192
 BITMAP_SEGMENT = 2048
 """The bits of an Elias-Fano bitmap that one program decodes."""
