@@ -115,7 +115,7 @@ def _run_matrix_passes(kernels: MatrixKernels, vectors: Tensor, shapes: _Shapes)
     matrices = Matrices(shapes)
     layout = BasesLayout({0: (shapes[0][1:], 2), 1: (shapes[1][1:], 1)})
     bases = kernels.make_bases(layout, vectors.device)
-    powers_F = noise_N[: layout.length].clone()
+    powers_F = noise_N[: layout.length] * 1e-3  # about as large as one step's change
     bases.orthonormalize(powers_F)
     halves_N = gradient_N.bfloat16()
     moves = {0: GradientMove(gradient_N[regions[0]], rest_N[regions[0]])}

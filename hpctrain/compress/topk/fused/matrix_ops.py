@@ -29,6 +29,7 @@ _PASSES = "topk.fused.passes."
 _BASES = "topk.fused.bases."
 _PASS_OPTIONS = {"num_warps": 8, "num_stages": 1}
 """With fewer warps, a block exceeds the registers. With more stages, it exceeds shared memory."""
+_IS_HALF = {torch.float32: False, torch.bfloat16: True}
 _UNIT = 4
 _MIN_VECTORS = 16
 """The least dimension of a product in Triton."""
@@ -173,12 +174,16 @@ class TritonMatrixKernels(MatrixKernels):
         if not overdue:
             yield
             return
-        tensors = tuple(_describe(i, o.gradient_RC, o.moment_RC) for i, o in overdue.items())
         rates = tuple(entry[2:] for entry in overdue.values())
-        plan = self._plan_pass(tensors, None, matrices, rates=rates)
         skips = self._zero if found_inf is None else found_inf.float()
 
         def add(sign: float, divisor: Tensor) -> None:
+            # The kernel takes addresses without strides. A script may have replaced a gradient.
+            pairs = {
+                i: (o.gradient_RC.contiguous(), o.moment_RC.view(-1)) for i, o in overdue.items()
+            }
+            tensors = tuple(_describe(position, *pair) for position, pair in pairs.items())
+            plan = self._plan_pass(tensors, None, matrices, rates=rates)
             arguments = plan.table, plan.n_matrices, arrivals.counts_F, arrivals.marks
             self._launch_pass("add_overdue", plan, *arguments, sign, divisor, skips)
 
@@ -311,5 +316,5 @@ def _list_tensors(moves: Moves) -> tuple[_Tensors, ...]:
 
 
 def _describe(position: int, source: Tensor, target: Tensor) -> _Tensors:
-    are_half = source.dtype == torch.bfloat16, target.dtype == torch.bfloat16
+    are_half = _IS_HALF[source.dtype], _IS_HALF[target.dtype]
     return position, source.numel(), source.data_ptr(), target.data_ptr(), *are_half
