@@ -134,28 +134,35 @@ class DenseRoute:
     stages: Sequence[tuple[RowHop, int | None]]
     """Each hop, with the number of sums that its rows form; None if they are passed on."""
 
-    def allreduce(self, vector_N: Tensor, *, in_bfloat16: bool = False) -> Iterator[AsyncOpHandle]:
+    def allreduce(
+        self, vector_N: Tensor, *, in_bfloat16: bool = False
+    ) -> Generator[AsyncOpHandle, None, np.ndarray]:
         """Sum a float32 vector in place, as a task of `run_together`. Collective.
 
         It is added on its own device. With `in_bfloat16`, it is rounded for each hop.
+
+        Returns:
+            The bytes of the last hop, in which the host can look for inf and NaN without waiting.
         """
         n = len(vector_N)
+        received_RB = np.empty(0, np.uint8)
         if not n:  # a shard has this length on all senders
-            return
+            return received_RB
         wire = torch.bfloat16 if in_bfloat16 else torch.float32
         rows_RB = pad(vector_N, (0, -n % self.n_slices)).view(self.n_slices, -1)
-        received_RB = None
+        is_forwarded = False
         for hop, n_sums in self.stages:
-            if received_RB is None:
+            if not is_forwarded:
                 received_RB = yield from download(rows_RB.to(wire).view(torch.uint8))
             received_RB = yield from send_rows(hop, received_RB)
+            is_forwarded = not n_sums
             if n_sums:
                 summands_RB = upload(received_RB, vector_N.device).view(wire).float()
                 rows_RB = portable_sum(summands_RB.unflatten(0, (n_sums, -1)), 1)
-                received_RB = None
-        if received_RB is not None:  # the last hop has only passed the sums on
+        if is_forwarded:
             rows_RB = upload(received_RB, vector_N.device).view(wire)
         vector_N.copy_(rows_RB.view(-1)[:n])
+        return received_RB
 
 
 @np.errstate(all="ignore")  # callers look for inf and NaN in the result

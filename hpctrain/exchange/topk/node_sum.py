@@ -24,6 +24,8 @@ from hpctrain.transport.communicator import AsyncOpHandle, BucketwiseReducer, De
 from hpctrain.transport.dense_reducer import horovod_step_metrics
 from hpctrain.transport.pinned_memory import AsyncHostCopy, download, upload
 
+_BFLOAT16_LIMIT_BITS = 0x7F00
+"""The bits of 2^127, above which lie inf and NaN. Two smaller magnitudes have a finite sum."""
 _FiniteTask = Generator[AsyncOpHandle, None, bool]
 """A task that returns False if its result has inf or NaN."""
 
@@ -123,9 +125,9 @@ class NodeSum:
         return self._factors_F
 
     def _sum_slice(self, slice_F: Tensor, route: DenseRoute) -> BucketTask:
-        yield from route.allreduce(slice_F, in_bfloat16=True)
-        largest = yield from download(torch.linalg.vector_norm(slice_F, math.inf))
-        self._shards.note_factors(finite=math.isfinite(largest))
+        last_RB = yield from route.allreduce(slice_F, in_bfloat16=True)
+        largest_bits = (last_RB.view(np.uint16) & 0x7FFF).max()
+        self._shards.note_factors(finite=largest_bits < _BFLOAT16_LIMIT_BITS)
 
     def _accumulate(self, own: OwnShard) -> bool:
         """Complete what a rank sends whole, and return True if it was seen to be finite."""
