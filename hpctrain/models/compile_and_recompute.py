@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from functools import wraps
+from itertools import islice
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from hpctrain import torch_compat
+from hpctrain.models.hugging_face import find_hf_models, switch_off_kv_cache
 
 _RECOMPILE_LIMIT = 64
 """Maximum number of input shapes for which a layer's code is compiled."""
@@ -70,6 +72,8 @@ def enable_activation_checkpoints(module: nn.Module) -> None:
     A layer keeps only its inputs and is recomputed in the backward pass. Results are bitwise
     identical, including dropout and running statistics.
     """
+    for model in find_hf_models(module):
+        switch_off_kv_cache(model)
     for layer in iter_model_blocks(module):
         layer.forward = _checkpointed_forward(layer)
 
@@ -84,12 +88,20 @@ def _checkpointed_forward(layer: nn.Module) -> Callable[..., Any]:
         nonlocal mutable
         if not torch.is_grad_enabled() or torch_compat.in_torch_func_transform():
             return forward(*args, **kwargs)  # no activations are saved, or torch.func is active
+
+        def call(*_: Any) -> Any:
+            return forward(*args, **kwargs)
+
+        # `checkpoint` restores the generators of only those GPUs that it finds among its positional
+        # inputs. The empty tensor names the layer's device, even if objects hide all its inputs.
+        markers = [weight.new_empty(0) for weight in islice(layer.parameters(), 1)]
+        inputs = [*args, *kwargs.values(), *markers]
         if torch.compiler.is_compiling():  # compiled code updates buffers only once anyway
-            return checkpoint(forward, *args, use_reentrant=False, **kwargs)
+            tensors = [value for value in inputs if isinstance(value, Tensor)]
+            return checkpoint(call, *tensors, use_reentrant=False)
         replay = _RestoreBuffersOnRecompute(layer, mutable)
         contexts = nullcontext(), replay  # for the forward pass and for the recomputation
-        options: dict[str, Any] = {"use_reentrant": False, "context_fn": lambda: contexts}
-        result = checkpoint(forward, *args, **options, **kwargs)
+        result = checkpoint(call, *inputs, use_reentrant=False, context_fn=lambda: contexts)
         if mutable is None and layer.training:
             mutable = replay.changed_buffer_names()
         return result

@@ -12,12 +12,8 @@ from hpctrain.config_base import import_user_function, import_user_object
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.eval_calls import record_eval_calls
-from hpctrain.models.hugging_face import find_hf_models
-from hpctrain.models.pretrained import (
-    check_language_models,
-    load_pretrained_model,
-    switch_off_kv_cache,
-)
+from hpctrain.models.hugging_face import find_hf_models, lacks_custom_loss, switch_off_kv_cache
+from hpctrain.models.pretrained import check_language_models, load_pretrained_model
 from hpctrain.models.pretrained_loading import explain_loading_errors
 from hpctrain.models.training_modes import switch_hf_models_to_training
 
@@ -65,7 +61,8 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     elif config.uses_from_pretrained:
         check_language_models(module, spec, is_loaded=True)
         module.train()
-    switch_off_kv_cache(module)
+    if lacks_custom_loss(module):
+        switch_off_kv_cache(module)
     return module
 
 

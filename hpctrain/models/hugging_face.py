@@ -1,7 +1,8 @@
-"""Recognizes the models of transformers and peft, without importing these optional libraries."""
+"""Recognizes and adjusts the models of transformers and peft, without importing these libraries."""
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -31,6 +32,30 @@ def find_hf_models(module: nn.Module) -> list[Any]:
     if is_hf_model(module):
         return [module]
     return [model for child in module.children() for model in find_hf_models(child)]
+
+
+def lacks_custom_loss(module: nn.Module) -> bool:
+    """Return True for a Hugging Face model without a method `per_sample_loss`."""
+    return is_hf_model(module) and not hasattr(module, "per_sample_loss")
+
+
+def has_kv_cache(module: nn.Module) -> bool:
+    """Return True if a model, or a part with its own configuration, keeps keys and values."""
+    configs = (getattr(part, "config", None) for part in module.modules())
+    return any(getattr(config, "use_cache", False) for config in configs)
+
+
+def switch_off_kv_cache(model: nn.Module) -> None:
+    """Run a Hugging Face model without its key-value cache, unless a call asks for it."""
+    # The `forward` of a user's subclass may not accept `use_cache`.
+    arguments = inspect.signature(unwrap_peft(model).forward).parameters
+    if has_kv_cache(model) and arguments.keys() & {"use_cache", "kwargs"}:
+        model.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
+
+
+def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
+    """Switch off the key-value cache, which a recomputed layer would append to twice."""
+    return args, {"use_cache": False} | kwargs
 
 
 def list_new_parameters(model: nn.Module) -> list[str]:

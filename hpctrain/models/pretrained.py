@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 import sys
 from importlib.util import find_spec
@@ -16,7 +15,7 @@ from hpctrain.data.config import Source, Text
 from hpctrain.data.spec import Spec
 from hpctrain.errors import BackendError, ConfigError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
-from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
+from hpctrain.models.hugging_face import find_hf_models, package_of, unwrap_peft
 from hpctrain.models.pretrained_loading import call_from_pretrained
 
 if TYPE_CHECKING:
@@ -55,16 +54,6 @@ def load_pretrained_model(config: CustomModel, spec: Spec, *, is_new_run: bool =
     return call_from_pretrained(
         load, config.kind, args, is_new_run=is_new_run, replaces_head=has_table_targets
     )
-
-
-def switch_off_kv_cache(module: Any) -> None:
-    """Run a Hugging Face model without its key-value cache, unless a call asks for it."""
-    if not is_hf_model(module) or hasattr(module, "per_sample_loss"):
-        return
-    # The `forward` of a user's subclass may not accept `use_cache`.
-    arguments = inspect.signature(unwrap_peft(module).forward).parameters
-    if getattr(module.config, "use_cache", False) and arguments.keys() & {"use_cache", "kwargs"}:
-        module.register_forward_pre_hook(_disable_kv_cache, with_kwargs=True)
 
 
 def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> None:
@@ -286,8 +275,3 @@ def may_be_causal_language_model(model: Any, n_embeddings: int, *, upcasts: bool
         return False
     first, second = logits[:, 0]
     return bool((first - second).abs().max() <= tolerance * first.abs().max())
-
-
-def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
-    """Switch off the key-value cache, which a recomputed layer would append to twice."""
-    return args, {"use_cache": False} | kwargs

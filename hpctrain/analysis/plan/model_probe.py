@@ -20,7 +20,7 @@ from hpctrain.data.loading.nested_batch import NestedBatch
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import HpctrainError, UsageError
 from hpctrain.models import CustomModel
-from hpctrain.models.hugging_face import list_new_parameters
+from hpctrain.models.hugging_face import has_kv_cache, list_new_parameters
 from hpctrain.models.lora import add_lora
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.models.named_data import pass_items_by_name
@@ -116,7 +116,7 @@ def _count_operations(module: nn.Module, data: DataSets) -> float:
         # Transformers reads a mask's values, which meta tensors lack. Without a mask or a cache,
         # it reads those of the positions instead.
         inputs.tree.pop("attention_mask", None)
-        if getattr(getattr(module, "config", None), "use_cache", False):
+        if has_kv_cache(module):
             inputs.tree["use_cache"] = True
     with FlopCounterMode(display=False) as counter:
         per_sample_loss(module, data.spec, inputs, targets)
