@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import os
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -56,6 +57,18 @@ def switch_off_kv_cache(model: nn.Module) -> None:
 def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[Any, Any]:
     """Switch off the key-value cache, which a recomputed layer would append to twice."""
     return args, {"use_cache": False} | kwargs
+
+
+def switch_off_hub_kernels_if_offline(module: nn.Module) -> None:
+    """Let the Hugging Face models in a module use torch's kernels if the hub is offline.
+
+    Transformers would download kernels once a model is on a GPU, so a login node cannot cache them.
+    """
+    hub = sys.modules.get("huggingface_hub.constants")
+    if hub and hub.HF_HUB_OFFLINE and "USE_HUB_KERNELS" not in os.environ:
+        for model in map(unwrap_peft, filter(is_hf_model, module.modules())):
+            if getattr(model, "use_kernels", False) and model.kernel_config is None:
+                model.use_kernels = False
 
 
 def list_new_parameters(model: nn.Module) -> list[str]:
