@@ -107,7 +107,7 @@ class Train(Table):
     tf32. A CPU benefits from bfloat16 only if it has hardware support for that format.
     """
     compile: bool = False
-    """Compile each layer of the model with torch.compile; the first steps take longer."""
+    """Compile the model with torch.compile; the first steps take longer."""
     recompute: bool = False
     """Activation checkpointing: keep only each layer's input and recompute the rest in the backward
     pass. Recomputing costs one more forward pass, and saves much memory in deep models.

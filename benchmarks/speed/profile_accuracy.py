@@ -28,7 +28,7 @@ from benchmarks.faults.harness.runner import describe_checkout
 from benchmarks.machine import describe_machine
 from benchmarks.speed.harness import make_parser, write_results
 from hpctrain.models.config import Gpt
-from hpctrain.models.gpt import _GptModule
+from hpctrain.models.gpt import GptModule
 from hpctrain.profiling.flops import count_flops
 from hpctrain.profiling.step_times import measure_steps
 from hpctrain.profiling.trace import read_trace
@@ -44,7 +44,7 @@ HPCTRAIN = [sys.executable, "-m", "hpctrain"]
 def train() -> None:
     """Train until the job is ended, and print the median time of the first steps on rank 0."""
     distributed.init_process_group("gloo")
-    gpt = _GptModule(Gpt(n_layer=LAYERS, d_model=WIDTH, n_head=4), CONTEXT, VOCABULARY)
+    gpt = GptModule(Gpt(n_layer=LAYERS, d_model=WIDTH, n_head=4), CONTEXT, VOCABULARY)
     model = nn.parallel.DistributedDataParallel(gpt)
     optimizer = torch.optim.AdamW(model.parameters())
     data: Any = torch.randint(VOCABULARY, (4000 * BATCH, CONTEXT + 1))

@@ -15,12 +15,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.data.spec import Spec
 from hpctrain.errors import BackendError, ConfigError
 from hpctrain.models import CustomModel
-from hpctrain.models.hugging_face import (
-    is_hf_model,
-    lacks_custom_loss,
-    list_new_parameters,
-    switch_off_kv_cache,
-)
+from hpctrain.models.hugging_face import is_hf_model, list_new_parameters, switch_off_kv_cache
 from hpctrain.models.lora import add_lora, train_in_float32
 from hpctrain.models.training_modes import switch_hf_models_to_training
 from hpctrain.models.warm_start import load_initial_weights, read_weights_file
@@ -101,8 +96,7 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     base.is_from_copy = copy is not None
     vars(module)["frozen_base"] = base
     switch_hf_models_to_training(module.eval())  # frozen batch normalization stays in eval mode
-    if lacks_custom_loss(module):
-        switch_off_kv_cache(module)  # peft bypasses the hooks of the model inside
+    switch_off_kv_cache(module)  # peft bypasses the hooks of the model inside
     return module, summary
 
 

@@ -27,7 +27,7 @@ _RECOMPILE_LIMIT = 64
 _CONTAINER_TYPES = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
 
 
-def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
+def compile_layers(module: nn.Module, *, fixed_shapes: bool = False, whole: bool = False) -> None:
     """Apply `torch.compile` to each layer in place, keeping the parameter names.
 
     Args:
@@ -35,12 +35,14 @@ def compile_layers(module: nn.Module, *, fixed_shapes: bool = False) -> None:
         fixed_shapes: Compile for each input shape separately, never for dynamic shapes. Blocks of
             different widths share their code, which torch would treat as dynamic shapes; on a GPU
             that makes convolutions slow.
+        whole: Treat the model as one layer, which also compiles what lies outside its blocks.
     """
     if fixed_shapes:
         # The limit is per function, and ResNet-50 needs more than the default of 8.
         torch_compat.increase_recompile_limit(_RECOMPILE_LIMIT)
     dynamic = False if fixed_shapes else None  # None lets torch decide
-    for layer in iter_model_blocks(module):
+    layers = [module] if whole else iter_model_blocks(module)
+    for layer in layers:
         if type(layer).forward.__module__.startswith("torch."):
             # Dynamo silently skips frames of torch's own modules, such as nn.Sequential's.
             layer.forward = torch.compile(_wrap_forward_for_compile(layer.forward), dynamic=dynamic)
@@ -73,7 +75,7 @@ def enable_activation_checkpoints(module: nn.Module) -> None:
     identical, including dropout and running statistics.
     """
     for model in find_hf_models(module):
-        switch_off_kv_cache(model)
+        switch_off_kv_cache(model, recomputes=True)
     for layer in iter_model_blocks(module):
         layer.forward = _checkpointed_forward(layer)
 

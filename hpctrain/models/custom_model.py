@@ -12,12 +12,7 @@ from hpctrain.config_base import import_user_function, import_user_object
 from hpctrain.data.spec import Spec
 from hpctrain.errors import ConfigError
 from hpctrain.models.eval_calls import record_eval_calls
-from hpctrain.models.hugging_face import (
-    find_hf_models,
-    lacks_custom_loss,
-    switch_off_hub_kernels_if_offline,
-    switch_off_kv_cache,
-)
+from hpctrain.models.hugging_face import avoid_hub_kernels, find_hf_models, switch_off_kv_cache
 from hpctrain.models.pretrained import check_language_models, load_pretrained_model
 from hpctrain.models.pretrained_loading import explain_loading_errors
 from hpctrain.models.training_modes import switch_hf_models_to_training
@@ -61,15 +56,14 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
             "not known yet; let the function call it once, on torch.zeros(2, *spec.input_shape)"
         )
     if "use_kernels" not in config.args:
-        switch_off_hub_kernels_if_offline(module)
+        avoid_hub_kernels(module)
     if is_new_run and find_hf_models(module):
         check_language_models(module, spec, is_loaded=config.uses_from_pretrained)
         switch_hf_models_to_training(module)
     elif config.uses_from_pretrained:
         check_language_models(module, spec, is_loaded=True)
         module.train()
-    if lacks_custom_loss(module):
-        switch_off_kv_cache(module)
+    switch_off_kv_cache(module)
     return module
 
 

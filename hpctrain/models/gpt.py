@@ -17,7 +17,8 @@ definition, because on a CPU the tanh approximation costs five times as much.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.nn.functional as F
@@ -35,7 +36,7 @@ _VOCAB_MULTIPLE = 64
 
 def make_gpt(config: Gpt, spec: Spec) -> nn.Module:
     """Build the GPT model, which maps int64 tokens (B, T ≤ context) to (B, T, n_outputs)."""
-    return _GptModule(config, spec.input_shape[0], spec.n_outputs)
+    return GptModule(config, spec.input_shape[0], spec.n_outputs)
 
 
 class _TransformerBlock(nn.Module):
@@ -65,7 +66,7 @@ class _TransformerBlock(nn.Module):
         return out
 
 
-class _GptModule(nn.Module):
+class GptModule(nn.Module):
     """Decoder-only transformer with learned positions and an output layer tied to the embedding."""
 
     def __init__(self, config: Gpt, context: int, vocabulary: int) -> None:
@@ -81,7 +82,8 @@ class _GptModule(nn.Module):
                 writes_residual = name.endswith(("attention_out.weight", "mlp_out.weight"))
                 nn.init.normal_(parameter, std=residual_std if writes_residual else 0.02)
 
-    def forward(self, tokens_BT: Tensor) -> Tensor:
+    def forward(self, tokens_BT: Tensor, head: Callable[..., Any] | None = None) -> Any:
+        """Return the logits, or what `head` makes of the arguments of `compute_logits`."""
         length = tokens_BT.shape[1]
         context = self.position.num_embeddings
         if length > context:
@@ -94,7 +96,7 @@ class _GptModule(nn.Module):
         x_BTD = self.dropout(self.token(tokens_BT) + self.position(positions_T))
         for layer in self.layers:
             x_BTD = layer(x_BTD)
-        return compute_logits(self.norm(x_BTD), self.token.weight)
+        return (head or compute_logits)(self.norm(x_BTD), self.token.weight)
 
 
 def compute_logits(x_BTD: Tensor, token_VD: Tensor) -> Tensor:

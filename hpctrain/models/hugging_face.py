@@ -35,19 +35,16 @@ def find_hf_models(module: nn.Module) -> list[Any]:
     return [model for child in module.children() for model in find_hf_models(child)]
 
 
-def lacks_custom_loss(module: nn.Module) -> bool:
-    """Return True for a Hugging Face model without a method `per_sample_loss`."""
-    return is_hf_model(module) and not hasattr(module, "per_sample_loss")
-
-
 def has_kv_cache(module: nn.Module) -> bool:
     """Return True if a model, or a part with its own configuration, keeps keys and values."""
     configs = (getattr(part, "config", None) for part in module.modules())
     return any(getattr(config, "use_cache", False) for config in configs)
 
 
-def switch_off_kv_cache(model: nn.Module) -> None:
+def switch_off_kv_cache(model: nn.Module, *, recomputes: bool = False) -> None:
     """Run a Hugging Face model without its key-value cache, unless a call asks for it."""
+    if not is_hf_model(model) or (hasattr(model, "per_sample_loss") and not recomputes):
+        return
     # The `forward` of a user's subclass may not accept `use_cache`.
     arguments = inspect.signature(unwrap_peft(model).forward).parameters
     if has_kv_cache(model) and arguments.keys() & {"use_cache", "kwargs"}:
@@ -59,7 +56,7 @@ def _disable_kv_cache(_: nn.Module, args: Any, kwargs: dict[str, Any]) -> tuple[
     return args, {"use_cache": False} | kwargs
 
 
-def switch_off_hub_kernels_if_offline(module: nn.Module) -> None:
+def avoid_hub_kernels(module: nn.Module) -> None:
     """Let the Hugging Face models in a module use torch's kernels if the hub is offline.
 
     Transformers would download kernels once a model is on a GPU, so a login node cannot cache them.

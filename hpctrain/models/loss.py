@@ -18,7 +18,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import cache, partial
 from itertools import accumulate
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.nn.functional as F
@@ -31,6 +31,7 @@ from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_loss
+from hpctrain.models.gpt import GptModule, compute_logits
 from hpctrain.models.hugging_face import is_hf_model
 from hpctrain.models.model_loss import compute_model_loss, count_targets, uses_model_loss
 from hpctrain.params.complex_tensors import find_complex_tensors
@@ -116,6 +117,9 @@ def per_sample_loss(
             "targets), or per_sample_loss(batch) if items are not pairs; it returns one loss per "
             "sample"
         )
+    if compiles and isinstance(module, GptModule) and spec.ignore_index is None:
+        head = partial(_compile_loss(_project_and_score), targets_BT=targets, dtype=dtype)
+        return cast("LossAndCorrect", module(inputs, head))
     returned = module(inputs)
     outputs = _extract_outputs(returned)
     if outputs is not returned and spec.task == "language":
@@ -342,6 +346,13 @@ def language_model_loss(
     loss_N = F.cross_entropy(logits_NV, targets_BT.flatten(), reduction="none")
     hits_BT = outputs_BTV.detach().argmax(-1) == targets_BT
     return loss_N.view(targets_BT.shape).mean(1), hits_BT.to(dtype).mean(1)
+
+
+def _project_and_score(
+    x_BTD: Tensor, token_VD: Tensor, targets_BT: Tensor, dtype: torch.dtype
+) -> LossAndCorrect:
+    """Compute a GPT's logits and their loss, in one graph so that their gradient replaces them."""
+    return language_model_loss(compute_logits(x_BTD, token_VD), targets_BT, dtype)
 
 
 def masked_cross_entropy_sum(

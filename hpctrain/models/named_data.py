@@ -27,13 +27,7 @@ from hpctrain.data.loading.per_sample_seeding import temporary_seed
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.value_summary import spread_rows
 from hpctrain.errors import ConfigError
-from hpctrain.models.hugging_face import (
-    find_hf_models,
-    is_hf_model,
-    lacks_custom_loss,
-    package_of,
-    unwrap_peft,
-)
+from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
 from hpctrain.models.model_loss import is_decoder, shifts_labels
 
 _TRIAL_ITEMS = 64
@@ -64,7 +58,7 @@ def pass_items_by_name(module: nn.Module, data: DataSets) -> None:
         DataError: An item holds no numbers, or a label that the model's head does not have.
     """
     train, test = data.train, data.test
-    if not lacks_custom_loss(module) or data.spec.task != "own" or data.spec.by_name:
+    if not _lacks_custom_loss(module) or data.spec.task != "own" or data.spec.by_name:
         return
     if not (isinstance(train, TorchDatasetAdapter) and isinstance(test, TorchDatasetAdapter)):
         return
@@ -101,7 +95,7 @@ def fit_config_to_data(module: nn.Module, spec: Spec) -> None:
     Raises:
         ConfigError: The model's head does not fit the data's task.
     """
-    if not (spec.by_name and lacks_custom_loss(module)):
+    if not (spec.by_name and _lacks_custom_loss(module)):
         return
     model = unwrap_peft(module)
     config = model.config
@@ -131,7 +125,7 @@ def describe_wrong_pairs(module: nn.Module, data: DataSets) -> str:
     Only suspicious data are read, because reading may advance a dataset's own generator.
     """
     train = data.train
-    if not (lacks_custom_loss(module) and isinstance(train, TorchDatasetAdapter)):
+    if not (_lacks_custom_loss(module) and isinstance(train, TorchDatasetAdapter)):
         return ""
     model = unwrap_peft(module)
     # The `forward` of a user's subclass may shift the labels or make a mask itself.
@@ -193,6 +187,10 @@ def _have_equal_logits(first: Any, second: Any) -> bool:
     first, second = (getattr(outputs, "logits", outputs) for outputs in (first, second))
     are_tensors = isinstance(first, Tensor) and isinstance(second, Tensor)
     return are_tensors and first.equal(second.to(first))
+
+
+def _lacks_custom_loss(module: nn.Module) -> bool:
+    return is_hf_model(module) and not hasattr(module, "per_sample_loss")
 
 
 def _has_head(model: Any, *tasks: str) -> bool:

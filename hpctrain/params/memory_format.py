@@ -6,8 +6,13 @@ the CNN trains 1.4-1.7 times as many images per second as with channels first.
 
 from __future__ import annotations
 
+import copy
+import logging
+
 import torch
 from torch import Tensor, nn
+
+_log = logging.getLogger(__name__)
 
 
 class ChannelsLast(nn.Module):
@@ -22,6 +27,33 @@ class ChannelsLast(nn.Module):
         # Not `contiguous(memory_format=channels_last)`: with one channel that returns its argument,
         # whose strides convolutions read as channels first, and under vmap it does not exist.
         return images.permute(0, 2, 3, 1).flatten(1).view(b, h, w, c).permute(0, 3, 1, 2)
+
+
+def prefer_channels_last(module: nn.Module, image_shape: tuple[int, ...]) -> None:
+    """Store the trained convolutions of a network with batch normalization channels-last. Local.
+
+    Tensor cores compute in that format, so cuDNN would otherwise transpose every layer's images.
+    A model that cannot take the format, as with `view` after a convolution, stays as it is.
+    """
+    if len(image_shape) != 3 or not any(isinstance(m, nn.BatchNorm2d) for m in module.modules()):
+        return
+    try:
+        trial = _convert_convolutions(copy.deepcopy(module).cpu().float())
+        for is_training in (False, True):
+            outputs = trial.train(is_training)(torch.zeros(2, *image_shape))
+        getattr(outputs, "logits", outputs).sum().backward()
+    except Exception as error:  # a user's model may raise anything
+        _log.info("the model keeps its memory format, since channels-last gives %r", error)
+    else:
+        _convert_convolutions(module)
+
+
+def _convert_convolutions(module: nn.Module) -> nn.Module:
+    """Convert only trained weights, since a checkpoint records the format of no others."""
+    for weight in module.parameters():
+        if weight.requires_grad and weight.ndim == 4 and weight.is_floating_point():
+            weight.data = weight.data.to(memory_format=torch.channels_last)
+    return module
 
 
 def is_channels_last(weight: Tensor) -> bool:

@@ -50,6 +50,7 @@ from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
 from hpctrain.params.complex_tensors import cast_module
 from hpctrain.params.flat import FlatModel
+from hpctrain.params.memory_format import prefer_channels_last
 from hpctrain.params.module_state import saved_order
 from hpctrain.runs.base_copy import save_base_copy
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
@@ -426,6 +427,8 @@ def build_model(
     if names_warning and not checkpoint and comm.rank == 0:
         warn_user(f"warning: {names_warning}")
     check_class_labels(module, data)
+    if device.type == "cuda" and not checkpoint and _may_choose_memory_format(run, module):
+        prefer_channels_last(module, data.spec.input_shape)
     module = cast_module(module, device, dtype)
     order = saved_order(stored.get("model", State()))
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
@@ -442,8 +445,19 @@ def build_model(
         enable_activation_checkpoints(flat.module)
     if run.train.compile:
         has_fixed_shapes = _has_fixed_batch_shapes(run) and not data.spec.by_name
-        compile_layers(flat.module, fixed_shapes=device.type == "cuda" and has_fixed_shapes)
+        on_gpu = device.type == "cuda"
+        # A single rank has no all-reduce to overlap, but a custom loss may bypass `forward`.
+        whole = on_gpu and comm.size == 1 and not hasattr(module, "per_sample_loss")
+        compile_layers(flat.module, fixed_shapes=on_gpu and has_fixed_shapes, whole=whole)
     return flat
+
+
+def _may_choose_memory_format(run: Run, module: torch.nn.Module) -> bool:
+    """Return True if tensor cores may compute, and no loss or optimizer of the user's sees it."""
+    optimizers = [run.optimiser, *getattr(run.optimiser, "group", ())]
+    is_custom = any(":" in part.kind and not part.kind.startswith("torch.") for part in optimizers)
+    is_strict = run.train.precision == "float32" or run.train.dtype == "float64"
+    return not (is_strict or is_custom or hasattr(module, "per_sample_loss"))
 
 
 def _has_fixed_batch_shapes(run: Run) -> bool:

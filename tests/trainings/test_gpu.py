@@ -306,7 +306,8 @@ def test_layers_are_compiled_for_fixed_shapes_only_with_a_constant_batch_size(
 ):
     requested = []
 
-    def compile_layers(module, *, fixed_shapes):
+    def compile_layers(module, *, fixed_shapes, whole):
+        assert not whole  # the gradients of two ranks travel during the backward pass
         requested.append((fixed_shapes, torch.backends.cudnn.benchmark))
 
     monkeypatch.setattr(trainer_builder, "compile_layers", compile_layers)
@@ -323,9 +324,9 @@ def test_the_loss_of_tokens_is_compiled_on_a_gpu(device, tmp_path, monkeypatch):
     with_gradient = set()
 
     def compiled(loss):
-        def call(outputs, *rest):
+        def call(outputs, *rest, **named):
             with_gradient.add(outputs.requires_grad)
-            return loss(outputs, *rest)
+            return loss(outputs, *rest, **named)
 
         return call
 

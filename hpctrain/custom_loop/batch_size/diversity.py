@@ -36,6 +36,8 @@ from hpctrain.transport.communicator import Communicator
 
 _INTERVAL_WITH_REPLICAS = 8
 """Fewest updates between two sketches if there are replicas, which must not wait for each other."""
+_FIRST_INTERVAL_ON_GPU = 8
+"""The interval until the cost is known. A sketch's many small kernels add a tenth to a step."""
 
 
 class _OptimizerSketch:
@@ -94,6 +96,8 @@ class LoopDiversityMonitor(NoiseHistory):
         self._gradients = hooks.gradients
         self._on_discard = on_discard
         self._min_interval = _INTERVAL_WITH_REPLICAS if has_replicas else 1
+        if follows_steps and throttled and any(p.is_cuda for p in model.parameters()):
+            self._throttle.interval = _FIRST_INTERVAL_ON_GPU // self._min_interval
         self._seed: int | None = None
         """The seed of the running update's sketch; None if that update is not measured."""
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []

@@ -35,7 +35,9 @@ def wrapped():
     return nn.Sequential(transformers.AutoModelForCausalLM.from_pretrained("llama"))
 
 
-@pytest.mark.parametrize("keys", [LOADED, {"kind": f"{__name__}:wrapped"}], ids=["loaded", "a user's function"])
+@pytest.mark.parametrize(
+    "keys", [LOADED, {"kind": f"{__name__}:wrapped"}], ids=["loaded", "a user's function"]
+)
 def test_changing_the_mode_on_a_gpu_loads_no_kernel(keys, monkeypatch):
     module = build_module(CustomModel(**keys), SPEC)
     monkeypatch.setattr("transformers.integrations.hub_kernels.get_device_type", lambda _: "cuda")

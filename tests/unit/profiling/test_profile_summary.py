@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from hpctrain.models.config import Gpt
-from hpctrain.models.gpt import _GptModule
+from hpctrain.models.gpt import GptModule
 from hpctrain.profiling.flops import FlopCount, count_flops
 from hpctrain.profiling.recording import Recording
 from hpctrain.profiling.step_times import measure_steps
@@ -37,7 +37,7 @@ def test_the_flop_count_of_a_gpt_matches_the_formula(kernel, record):
     from torch.nn.attention import SDPBackend, sdpa_kernel
 
     layers, width, context, vocabulary = 2, 32, 128, 50
-    model = _GptModule(Gpt(n_layer=layers, d_model=width, n_head=2), context, vocabulary)
+    model = GptModule(Gpt(n_layer=layers, d_model=width, n_head=2), context, vocabulary)
     tokens = torch.zeros(3, context, dtype=torch.int64)
     with sdpa_kernel(getattr(SDPBackend, kernel)):
         trace = record(lambda: model(tokens).sum().backward())
