@@ -17,6 +17,7 @@
 |---|---|---|
 | exchange-* | top-k and 4 bits on one rank, without a network | less than the PowerSGD hook adds |
 | step-* | a script's step: plain, under DDP, with the hook, with `track` | `track` adds nothing |
+| example-* | a shipped example beside a plain loop and the Trainer | at most their time |
 | limits | a copy and a matrix product | near the data sheet |
 | methods | each method beside DDP's hooks; needs 2 GPUs | "ok"; faster on a slow network |
 | together | the GPUs' all-reduce and a sharded model; needs 2 GPUs | equal speeds |

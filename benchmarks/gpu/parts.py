@@ -12,6 +12,8 @@ from typing import TypeVar
 from benchmarks.gpu import (
     correctness,
     custom_loop,
+    example_inputs,
+    examples,
     exchange_cost,
     full_example,
     methods,
@@ -39,6 +41,10 @@ CHECKS = {
 TIMINGS = {
     **_one_part_each(exchange_cost.CASES, exchange_cost.time_exchange, ranks=1),
     **_one_part_each(script_step.CASES, script_step.time_step, ranks=1),
+    **{
+        f"example-{name}": Part(partial(examples.time_example, name), needs_s=40)
+        for name in example_inputs.EXAMPLES
+    },
     "limits": Part(speed.measure_hardware_limits),
     "methods": Part(methods.record_table, ALL_GPUS, needs_s=150),
     # It leaves a process group behind, so it is the last part of its job.

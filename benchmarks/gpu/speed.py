@@ -6,6 +6,7 @@ synchronization at the end of each block. The plain loop's batch is already on t
 
 from __future__ import annotations
 
+import gc
 import json
 import statistics
 import time
@@ -118,11 +119,11 @@ def benchmark_step(make: Callable[[GpuBenchmark, Path], Workload], bench: GpuBen
         "record": {"progress": "none", "every_steps": task.block},
     }
     time_plain = partial(_time_plain_torch_ms, bench, tree, task.block)
-    plain_ms, plain_peak = _measure_time_and_memory(bench, time_plain)
+    plain_ms, plain_peak = measure_time_and_memory(bench, time_plain)
     text = f"{plain_ms:.2f} ms, {1e-9 * plain_peak:.1f} GB at most"
     bench.record_result("plain torch", [plain_ms, plain_peak], text)
 
-    ms, peak = _measure_time_and_memory(bench, partial(_time_hpctrain_ms, bench, tree))
+    ms, peak = measure_time_and_memory(bench, partial(_time_hpctrain_ms, bench, tree))
     text = f"{ms:.2f} ms, {ms / plain_ms:.3f} of plain"
     if peak:
         text += f"; {1e-9 * peak:.1f} GB at most, {peak / plain_peak:.2f} of plain"
@@ -131,10 +132,11 @@ def benchmark_step(make: Callable[[GpuBenchmark, Path], Workload], bench: GpuBen
     bench.record_result("hpctrain", [ms, peak], text)
 
 
-def _measure_time_and_memory(bench: GpuBenchmark, timer: Callable[[], float]) -> tuple[float, int]:
+def measure_time_and_memory(bench: GpuBenchmark, timer: Callable[[], float]) -> tuple[float, int]:
     """Return the milliseconds per step and the peak GPU memory in bytes (0 on a CPU)."""
     if bench.options.tiny:
         return timer(), 0
+    gc.collect()  # the previous measurement's model
     torch.cuda.empty_cache()
     torch.cuda.reset_peak_memory_stats()
     return timer(), torch.cuda.max_memory_allocated()

@@ -22,6 +22,7 @@ PARTS = [
     "int4",
     "topk",
     "rounds",
+    "examples",
 ]
 """Modules of this package. Each has `rows(job)`, which yields (quantity, value) as text."""
 

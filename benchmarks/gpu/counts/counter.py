@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-_WITHOUT_KERNEL = ("empty", "new_empty", "_unsafe_view", "set_", "record_stream")
-_IGNORES_FIRST = ("copy_", "fill_", "zero_", "new_zeros", "new_full", "zeros_like")
+WITHOUT_KERNEL = ("empty", "new_empty", "_unsafe_view", "set_", "record_stream")
+IGNORES_FIRST = ("copy_", "fill_", "zero_", "new_zeros", "new_full", "zeros_like")
 """Operations that do not read the values of their first argument."""
 
 
@@ -55,9 +55,9 @@ class DeviceCounter(TorchDispatchMode):
         for output in outputs:
             if not any(output.untyped_storage() is t.untyped_storage() for t in inputs):
                 self._track_memory(output)
-        is_free = func.is_view or name.startswith(_WITHOUT_KERNEL)
+        is_free = func.is_view or name.startswith(WITHOUT_KERNEL)
         if not is_free and any(t.is_meta for t in inputs + outputs):
-            self.record(name, args[1:] if name in _IGNORES_FIRST else args, outputs)
+            self.record(name, args[1:] if name in IGNORES_FIRST else args, outputs)
         return result
 
     def _run(self, name: str, func: Any, args: Any, kwargs: Any) -> Any:
