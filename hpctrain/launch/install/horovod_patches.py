@@ -43,6 +43,13 @@ MISSING_HEADERS = {
     "horovod/common/message.h": ("cstdint",),
 }
 """The standard headers that a file needs, and that others stopped including in GCC 13 and 15."""
+WITHOUT_DISTUTILS = {
+    "horovod/torch/CMakeLists.txt": (
+        "from distutils.sysconfig import get_python_inc; print(get_python_inc())",
+        "import sysconfig; print(sysconfig.get_path('include'))",
+    ),
+    "horovod/runner/js_run.py": ("distutils.spawn import", "shutil import which as"),
+}
 
 _QUEUE_METHODS = """\
   // Sleeps until the table holds a tensor, or until `stop` is set and Wake is called.
@@ -95,6 +102,8 @@ def patch_horovod_source(source: Path, venv_mpi: bool, gpus: bool, standard: int
     """Apply all patches to an unpacked source; see `patch_cmake_files` for the arguments."""
     patch_cmake_files(source, venv_mpi, gpus, standard)
     _patch_for_new_compilers(source)
+    for name, (old, new) in WITHOUT_DISTUTILS.items():
+        replace_once(source / name, old, new)
     _add_on_demand_mode(source / "horovod" / "common")
 
 

@@ -194,6 +194,24 @@ def test_horovod_is_compiled_with_the_standard_that_torch_demands(tmp_path, stan
     assert f"CXX_STANDARD {standard})" in (source / "horovod/torch/CMakeLists.txt").read_text()
 
 
+def test_the_patched_horovod_finds_python_h_without_distutils(tmp_path, monkeypatch):
+    for name in ("patch_cmake_files", "_patch_for_new_compilers", "_add_on_demand_mode"):
+        monkeypatch.setattr(horovod_patches, name, lambda *_: None)
+    programs = {
+        "horovod/torch/CMakeLists.txt": "from distutils.sysconfig import get_python_inc; "
+        "print(get_python_inc())",
+        "horovod/runner/js_run.py": "from distutils.spawn import find_executable",
+    }
+    for name, program in programs.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(program)
+    horovod_patches.patch_horovod_source(tmp_path, venv_mpi=True, gpus=False)
+    patched = "; ".join((tmp_path / name).read_text() for name in programs)
+    code = f"import sys; sys.modules['distutils'] = None; {patched}; assert find_executable('sh')"
+    output = subprocess.check_output([sys.executable, "-S", "-c", code], text=True)
+    assert Path(output.strip()).name.startswith("python3.")
+
+
 def test_patch_that_does_not_fit_is_refused(tmp_path):
     with pytest.raises(SetupError, match="0 times instead of once"):
         horovod_patches.patch_cmake_files(source_tree(tmp_path, "20"), venv_mpi=True, gpus=False)
