@@ -25,9 +25,10 @@ def read_nccl_settings(environ: Mapping[str, str]) -> dict[str, str]:
     if named_file := environ.get("NCCL_CONF_FILE"):
         files.append(Path(named_file))
     else:
+        homes = [environ.get("HOME", "")]
         with suppress(KeyError):  # the user database does not know this user
-            home = pwd.getpwuid(os.getuid()).pw_dir  # NCCL ignores $HOME
-            files += [Path(home, f".{name}") for name in names]
+            homes.append(pwd.getpwuid(os.getuid()).pw_dir)  # NCCL itself asks that database
+        files += [Path(home, f".{name}") for home in homes if home for name in names]
     return _read_settings("NCCL_", files, environ)
 
 

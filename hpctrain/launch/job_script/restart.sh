@@ -454,7 +454,8 @@ requeue_within_limits() {
     action='exit'
     case $rc in
         "$EXIT_COMPLETE" | "$EXIT_USAGE") return ;;
-        "$EXIT_DATA" | "$EXIT_BACKEND" | "$EXIT_CANNOT_WRITE" | "$EXIT_CONFIG") return ;;
+        "$EXIT_DATA" | "$EXIT_BACKEND" | "$EXIT_CONFIG") return ;;
+        "$EXIT_CANNOT_WRITE") ((attempt > 1)) || return ;;  # the quota may be full only briefly
         "$EXIT_INTERNAL") [ "$retry_errors" = yes ] || return ;;
     esac
 

@@ -405,13 +405,17 @@ copy_options_from_variables() {
     directive_offers '-p|--partition' "${SLURM_JOB_PARTITION-}" ||
         copy_option partition "${SLURM_JOB_PARTITION-}"
     directive_offers '-q|--qos' "${SLURM_JOB_QOS-}" || copy_option qos "${SLURM_JOB_QOS-}"
+    directive_offers --reservation "${SLURM_JOB_RESERVATION-}" ||
+        copy_option reservation "${SLURM_JOB_RESERVATION-}"
     if ! directive_offers '-N|--nodes' "${SLURM_JOB_NUM_NODES-}"; then
         copy_option nodes "${SLURM_JOB_NUM_NODES-}"  # as at the start, whichever nodes fail later
         [ -n "${SLURM_NTASKS_PER_NODE-}" ] || copy_option ntasks "${SLURM_NTASKS-}"
     fi
     copy_option ntasks-per-node "${SLURM_NTASKS_PER_NODE-}"
     copy_option gpus-per-node "${SLURM_GPUS_PER_NODE-}"
-    copy_option gpus-per-task "${SLURM_GPUS_PER_TASK-}"
+    # From 23.11 on, only a list such as cpu=8,gres/gpu:a100=1 shows these GPUs.
+    copy_option gpus-per-task "${SLURM_GPUS_PER_TASK:-$(tr ,= '\n:' <<<"${SLURM_TRES_PER_TASK-}" |
+        sed -nE 's,^(gres[:/])?gpu:,,p' | paste -sd,)}"
     copy_option gpus "${SLURM_GPUS-}"
     if [ -n "${SLURM_CPUS_PER_GPU-}" ]; then
         copy_option cpus-per-gpu "$SLURM_CPUS_PER_GPU"

@@ -80,6 +80,31 @@ def test_gpus_are_requested_only_once(fakes):
     assert {"--gpus-per-node=a100:4", "--gres=nvme:1"} <= set(copied)
 
 
+@pytest.mark.parametrize(
+    ("tres", "options"),
+    [
+        ("cpu=8,gres/gpu=1", ["--gpus-per-task=1"]),
+        ("cpu:8,gres/gpu:a100:2", ["--gpus-per-task=a100:2"]),
+        ("gres/gpu:a100=2,gres/gpumem=4", ["--gpus-per-task=a100:2"]),
+        ("cpu=8", []),
+    ],
+)
+def test_a_follow_up_job_keeps_its_gpus_per_task_and_its_reservation(tres, options, fakes):
+    copied, _ = follow_up(fakes, SLURM_TRES_PER_TASK=tres, SLURM_JOB_RESERVATION="course")
+    added = [word for word in copied if word not in FROM_VARIABLES + FROM_RECORD]
+    assert added == ["--reservation=course", *options]
+
+
+@pytest.mark.parametrize(("attempt", "is_queued"), [(1, False), (2, True), (999, False)])
+def test_a_later_job_that_cannot_write_its_history_returns_to_the_queue(
+    attempt, is_queued, fakes, tmp_path
+):
+    lines = f"""rc=73 attempt={attempt} state=state count_all=yes user_stop=''
+        max_attempts=20 max_failures=2; requeue_within_limits; echo $action >action"""
+    fakes.call("slurm", lines, tmp_path)
+    assert (tmp_path / "action").read_text() == ("requeue\n" if is_queued else "exit\n")
+
+
 def test_a_choice_that_the_script_leaves_to_slurm_stays_open(fakes):
     (fakes.folder / "job-record").write_text("TimeLimit=02:00:00 TimeMin=01:00:00")
     copied, _ = follow_up(fakes, "#SBATCH -p small,big --qos=long,short\n#SBATCH --nodes=2-4")

@@ -102,6 +102,14 @@ def test_a_file_that_configures_the_log_of_nccl_wins(file, comment):
         assert ("NCCL_DEBUG" in os.environ) == bool(comment)
 
 
+@pytest.mark.parametrize("folder", ["home", "moved"])
+def test_the_log_of_nccl_stays_if_either_home_folder_configures_it(folder):
+    os.environ["HOME"] = "moved"
+    write(f"{folder}/.nccl.conf", "NCCL_DEBUG=INFO\nNCCL_DEBUG_FILE=mine.log\n")
+    with detect_network_from_nccl_log():
+        assert "NCCL_DEBUG_FILE" not in os.environ
+
+
 @pytest.mark.parametrize("folder", ["etc/ucx", "home", "named", "."])
 def test_the_devices_in_a_file_of_ucx_win(folder, monkeypatch):
     interfaces = [Interface(f"eth{n}", f"10.{n}.0.1", f"10.{n}.0.0/16") for n in range(2)]
