@@ -194,6 +194,11 @@ def supports_step_hooks(optimizer: object) -> bool:
     return hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
+def count_step_hooks(optimizer: torch.optim.Optimizer) -> int:
+    """Return the number of hooks that are registered on this optimizer's step."""
+    return len(optimizer._optimizer_step_pre_hooks) + len(optimizer._optimizer_step_post_hooks)
+
+
 def can_skip_step_on_device(optimizer: object) -> bool:
     """Return True if the optimizer can skip a step with inf gradients without a host sync.
 

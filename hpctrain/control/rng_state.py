@@ -57,6 +57,16 @@ class RngState:
         if "cuda" in tensors and torch.cuda.is_initialized():
             torch.cuda.set_rng_state(tensors["cuda"], self.gpu or "cuda")
 
+    def reseed_rnn_dropout(self) -> None:
+        """Under deterministic algorithms, let the next step's RNNs follow the GPU's generator.
+
+        cuDNN draws their dropout from a hidden state, which torch seeds from the generator only
+        after that was set, as it is at a resume. The seeding takes about a millisecond.
+        """
+        if torch.are_deterministic_algorithms_enabled() and torch.cuda.is_initialized():
+            gpu = self.gpu or "cuda"
+            torch.cuda.set_rng_state(torch.cuda.get_rng_state(gpu), gpu)
+
     @staticmethod
     def _seed_all_generators(seed: int) -> None:
         torch.manual_seed(seed)  # seeds the GPUs too

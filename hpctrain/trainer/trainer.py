@@ -72,6 +72,7 @@ class Trainer:
         drops_last = ctx.config.data.drop_last
         while not ctx.clock.done:
             note_step(ctx.clock.step)
+            ctx.rng.reseed_rnn_dropout()
             # Evaluating before the step, and not after it, lets a resumed run make up for an
             # evaluation that its stop has skipped. Early stopping may also predate the resume.
             if evaluator.is_validation_due() or early_stopping.should_stop:

@@ -28,6 +28,7 @@ from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, Upda
 from hpctrain.data.shared_rng import ACTIVE_RNG, GLOBAL_RNGS, RankSyncedRng, patch_rng_functions
 from hpctrain.errors import UsageError
 from hpctrain.state import Placed, State
+from hpctrain.torch_compat import count_step_hooks
 from hpctrain.transport.communicator import Communicator
 
 
@@ -123,7 +124,12 @@ class SameRngInOptimizerStep:
             return
         self._is_shared = True
         gpus = []
-        if torch.cuda.is_initialized():  # a script need not make its model's GPU the current one
+        # Setting a GPU's generator makes cuDNN seed its dropout again, which is slow. torch's own
+        # optimizers draw nothing, unless the script has added a hook to the two of hpctrain.
+        is_from_torch = type(step.optimizer).__module__.startswith("torch.optim.")
+        may_draw = not is_from_torch or count_step_hooks(step.optimizer) > 2
+        if may_draw and torch.cuda.is_initialized():
+            # A script need not make its model's GPU the current one.
             used = (p.device.index for p in optimizer_params(step.optimizer) if p.is_cuda)
             gpus = [next(used, torch.cuda.current_device())]
         self._local_rng.enter_context(torch.random.fork_rng(gpus))

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from hpctrain.custom_loop.core.collectives import load_received_state_dict
 from hpctrain.custom_loop.core.multi_optimizer import (
@@ -23,6 +24,8 @@ from hpctrain.params.dtensor import is_dtensor
 from hpctrain.state import EXTRA, Placed, State
 
 _ADDED_GROUPS_KEY = "added_groups"
+_KEEPS_RATES_KEY = "keeps_rates"
+"""Absent if the script replaces its tensor of the learning rate, which a resume must not fill."""
 NAMES_KEY = "names"
 """The counter that lists each optimizer's parameters by name, as JSON; null stands for no name."""
 
@@ -51,8 +54,12 @@ class OptimizerCheckpointer(StateDictCheckpointer):
         self._named_parameters = named_parameters
         self.optimizers = unwrap_optimizers(obj)
         self._n_initial_groups = [len(optimizer.param_groups) for optimizer in self.optimizers]
+        self._initial_rates = [group.get("lr") for group in self._list_groups()]
         self._saved_positions: list[list[int]] = []
         """During a restore, where each parameter of each optimizer stood in the checkpoint."""
+
+    def _list_groups(self) -> list[dict[str, Any]]:
+        return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
     def state_dict(self) -> Any:
         states = [_local_optim_state_dict(optimizer) for optimizer in self.optimizers]
@@ -83,6 +90,9 @@ class OptimizerCheckpointer(StateDictCheckpointer):
                     state.tensors[f"copy.{index}.{path}"] = Placed(copy)
         listed = [[names.get(id(p)) for p in optimizer_params(opt)] for opt in self.optimizers]
         state.counters[NAMES_KEY] = json.dumps(listed)
+        pairs = zip(self._initial_rates, self._list_groups(), strict=False)
+        if any(isinstance(rate, Tensor) and rate is group["lr"] for rate, group in pairs):
+            state.counters[_KEEPS_RATES_KEY] = 1
         added = []
         for optimizer, first in zip(self.optimizers, self._n_initial_groups, strict=True):
             groups = list(enumerate(optimizer.param_groups))[first:]
@@ -110,6 +120,10 @@ class OptimizerCheckpointer(StateDictCheckpointer):
             for opt in self.optimizers
         ]
         self._saved_positions = self._match_parameters(state, named)
+        for rate, group in zip(self._initial_rates, self._list_groups(), strict=False):
+            is_initial = isinstance(rate, Tensor) and rate is group["lr"]
+            if is_initial and _KEEPS_RATES_KEY not in state.counters:
+                group["lr"] = group["lr"].clone()
         super().load_state(state)
         self._restore_in_place = True
         for index, optimizer in enumerate(self.optimizers):
@@ -224,4 +238,29 @@ def _load_local_optim_state_dict(optimizer: Any, state: Any) -> None:
             group.update(settings)
         optimizer = optimizer.optim
         state = state["share"]
+    earlier = [dict(holder) for holder in _list_tensor_holders(optimizer)]
     load_received_state_dict(optimizer, state)
+    # torch has replaced the tensors, but a CUDA graph or the script still uses the earlier ones.
+    taken = {p.data_ptr() for p in optimizer_params(optimizer) if _describe_memory(p)}
+    for tensors, holder in zip(earlier, _list_tensor_holders(optimizer), strict=True):
+        for key, old in tensors.items():
+            if (layout := _describe_memory(old)) and layout == _describe_memory(holder.get(key)):
+                if old.data_ptr() not in taken:
+                    old.detach().copy_(holder[key])
+                elif not torch.equal(old, holder[key]):
+                    continue  # these two tensors no longer shared their memory at the checkpoint
+                taken.add(old.data_ptr())
+                holder[key] = old
+
+
+def _list_tensor_holders(optimizer: Any) -> list[dict[str, Any]]:
+    """Return an optimizer's groups, and the state of each of its parameters."""
+    states = map(getattr(optimizer, "state", {}).get, optimizer_params(optimizer))
+    return [*optimizer.param_groups, *(s if isinstance(s, dict) else {} for s in states)]
+
+
+def _describe_memory(value: Any) -> tuple[object, ...]:
+    """Return the layout of a tensor that has its own dense memory, or () for other values."""
+    if not isinstance(value, Tensor) or is_lazy(value) or value.layout != torch.strided:
+        return ()
+    return (value.shape, value.stride(), value.dtype, value.device) if value.data_ptr() else ()

@@ -107,7 +107,7 @@ class ResumeManager:
         walltime_s = options.shorter_walltime_s(os.environ.get(WALLTIME_VAR))
         # The modulo makes the seed fit into int64.
         seed = int(broadcast_object(comm, torch.initial_seed() % 2**63, "the seed"))
-        rng = LoopRngState(seed, comm)
+        self._rng = rng = LoopRngState(seed, comm)
         self.state = state = ScriptCheckpointState(comm, models, objects, rng, self.warnings)
         setup = InitialSettingsSnapshot(state, self.warnings)
         self._comm = comm.duplicate()
@@ -395,6 +395,7 @@ class ResumeManager:
         self.checkpoints.random_replay.untracked_loaders.release()
         # The script may have changed its objects since `track`, so the first batch restores again.
         self._reach(Place.BATCH)
+        self._rng.reseed_rnn_dropout()
         step = self.position.step
         self.listener.on_batch(loader)
         if self.measurement:
@@ -470,7 +471,7 @@ class ResumeManager:
         remains to be trained.
         """
         is_unrelated = isinstance(error, HpctrainError) or not isinstance(error, Exception)
-        is_unrelated |= classify_failure(error) in ("device", "io")
+        is_unrelated |= classify_failure(error) in ("device", "gpu", "io")
         loops = self.position.loops
         if loops.has_yielded or is_unrelated:
             return False

@@ -350,3 +350,11 @@ def test_only_ordinary_tensors_have_readable_values():
     assert compat.has_readable_values(ones)
     assert not any(map(compat.has_readable_values, [1, ones.to_sparse(), ones.to("meta")]))
     assert not torch.vmap(lambda x: x * compat.has_readable_values(x))(ones).any()
+
+
+def test_the_step_hooks_of_an_optimizer_are_counted():
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=0.1)
+    assert compat.count_step_hooks(optimizer) == 0
+    optimizer.register_step_pre_hook(lambda *_: None)
+    optimizer.register_step_post_hook(lambda *_: None)
+    assert compat.count_step_hooks(optimizer) == 2
