@@ -97,7 +97,7 @@ CASES = {
 }
 
 
-class _EarlyStop(StopRequestWatcher):
+class EarlyStop(StopRequestWatcher):
     """Requests a stop at a fixed step."""
 
     _polls = 0
@@ -113,7 +113,7 @@ def train(
     """Start or resume the job in a run folder. Collective."""
     config = load_config(ROOT / "configs/full.toml", settings)
     command = TrainCommandOptions(out=out, resume="auto")
-    early_stop = patch.object(run_manager, "StopRequestWatcher", _EarlyStop)
+    early_stop = patch.object(run_manager, "StopRequestWatcher", EarlyStop)
     with (
         early_stop if stops and comm.rank == 0 else nullcontext(),
         build_or_resume_trainer(config, ProcessGroupInfo(comm), command) as trainer,

@@ -18,6 +18,8 @@ from benchmarks.gpu import (
     full_example,
     methods,
     multi_gpu,
+    run_situations,
+    script_situations,
     script_step,
     speed,
 )
@@ -37,6 +39,14 @@ CHECKS = {
     **_one_part_each(custom_loop.ON_NODES, custom_loop.check_script_on_nodes, ranks=4),
     **_one_part_each(correctness.CASES, correctness.check_configured_run, ranks=2),
     **_one_part_each(custom_loop.LOOPS, custom_loop.check_loop, ranks=2),
+    "case-flatten-run": Part(run_situations.check_flattened_weights, ranks=2),
+    "case-lack-of-memory": Part(run_situations.check_lack_of_memory),
+    "case-bad-index": Part(run_situations.check_bad_index),
+    "case-no-context": Part(run_situations.check_no_context),
+    **_one_part_each(script_situations.SCRIPTS, script_situations.check_resume, ranks=1),
+    **_one_part_each(run_situations.BITWISE, run_situations.check_bitwise_resume, ranks=1),
+    "case-peak-script": Part(script_situations.check_peak_at_resume),
+    "case-peak-run": Part(run_situations.check_peak_at_resume),
 }
 TIMINGS = {
     **_one_part_each(exchange_cost.CASES, exchange_cost.time_exchange, ranks=1),

@@ -33,6 +33,8 @@ def run_part(request: Tree, comm: Communicator) -> None:
     faulthandler.dump_traceback_later(max(request["dump_at"] - time.time(), 1.0))
     # Some of cuDNN's algorithms add in any order, so that no two runs would have the same bits.
     torch.backends.cudnn.deterministic = name in CHECKS
+    if name in CHECKS:  # deterministic algorithms need this before cuBLAS is first used
+        os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")
     with redirect_stdout(sys.stderr):
         (CHECKS | TIMINGS)[name].run(bench)
     gc.collect()
