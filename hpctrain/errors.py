@@ -142,6 +142,10 @@ class MissingGpuError(BackendError):
     """True on the ranks that have found no GPU."""
 
 
+class MixedGpusError(BackendError):
+    """The job has GPUs of several models, on which its replicas would drift apart."""
+
+
 class TransientIOError(HpctrainError):
     """A file system has failed, and its files may well be intact. Another attempt may succeed."""
 

@@ -12,7 +12,7 @@ import torch
 
 from hpctrain.config_base import Train
 from hpctrain.control.cpu_affinity import find_cpu_affinity
-from hpctrain.errors import BackendError, ConfigError, MissingGpuError, warn_user
+from hpctrain.errors import BackendError, ConfigError, MissingGpuError, MixedGpusError, warn_user
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
 
@@ -115,11 +115,11 @@ def check_same_gpu_model(comm: Communicator, device: torch.device, kind: str) ->
         kind: The kind of the regularizer that draws them, for the message.
 
     Raises:
-        BackendError: On all ranks, if the models differ.
+        MixedGpusError: On all ranks, if the models differ.
     """
     names = gpu_assignment.gather_gpu_models(comm, device)
     if len(names) > 1:
-        raise BackendError(
+        raise MixedGpusError(
             f'[[regularizer]] kind = "{kind}" needs the same random numbers on all ranks, and '
             f"these GPUs draw different ones: {', '.join(names)}. Ask for GPUs of one model, or "
             'set train.device = "cpu"'

@@ -99,7 +99,7 @@ def explain_loading_errors(kind: str) -> Iterator[None]:
 
 def _explain_error(error: Exception, kind: str, name: Any) -> Exception:
     """Return the error for the user that stands for an error of `from_pretrained`."""
-    if isinstance(error, HpctrainError) or classify_failure(error) in ("memory", "device"):
+    if isinstance(error, HpctrainError) or classify_failure(error) in ("memory", "device", "gpu"):
         raise error
     failure = f'model.kind = "{kind}" cannot load the model "{name}"'
     if isinstance(error, ImportError):

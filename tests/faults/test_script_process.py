@@ -172,6 +172,17 @@ def test_a_cuda_error_hidden_by_sys_exit_is_reported_as_a_device_failure():
     assert [report.kind for report in read_reports(Path("reports"))] == ["device"]
 
 
+def test_a_failed_kernel_names_its_likely_cause_and_not_its_node():
+    ending = "main(); run(RuntimeError('CUDA error: unspecified launch failure'))"
+    Path("train.py").write_text(TRAINING + FRAMEWORK + ending)
+    files = {"HPCTRAIN_REPORTS": "reports", "HPCTRAIN_FAILED_NODES": "nodes"}
+    code, _, errors = python("train.py", FAILING_RANKS="0", **files)
+    assert code == 70, errors
+    assert "such as a token id" in errors
+    assert [report.kind for report in read_reports(Path("reports"))] == ["gpu"]
+    assert not list(Path().glob("nodes*"))
+
+
 @pytest.mark.parametrize("before", ["hpctrain.rank()", "main(); track.join()"])
 def test_an_exception_hidden_by_sys_exit_ends_all_ranks_outside_training(before, jobs):
     ending = """

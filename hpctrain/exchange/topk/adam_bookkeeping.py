@@ -10,7 +10,7 @@ from torch import Tensor
 
 from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.errors import BackendError
+from hpctrain.errors import MixedGpusError
 from hpctrain.exchange.topk.adam_rule import RESIDUAL_DECAY, AdamRule
 from hpctrain.exchange.topk.lookup_tables import OBSERVED_STEPS
 from hpctrain.params.flat import FlatModel
@@ -78,13 +78,13 @@ class AdamBookkeeping:
         """Follow the settings that top-k has chosen, or that a checkpoint has brought.
 
         Raises:
-            BackendError: On all ranks, if their GPUs would compute different gradients.
+            MixedGpusError: On all ranks, if their GPUs would compute different gradients.
         """
         # Each rank expands the factors and computes log4's weights itself. The bits of such
         # products and sums depend on the GPU's model, so the replicas would drift apart.
         decodes_with_weights = self.rule is not None and config.values == "log4"
         if len(self._gpu_models) > 1 and (has_low_rank_part or decodes_with_weights):
-            raise BackendError(
+            raise MixedGpusError(
                 'top-k\'s low-rank part and values = "log4" need GPUs of one model, but this job '
                 f"has {', '.join(self._gpu_models)}. Ask the scheduler for one model, or start a "
                 "new run with a density of your own, which turns these defaults off"

@@ -205,7 +205,7 @@ def _decide_after_attempt(variables: _Variables) -> None:
                 file.unlink()
     nodes = shlex.join(decision.nodes)
     reply = f"action={decision.action} rc={code} pause_s={decision.pause_s} chosen=({nodes})"
-    needs_memory = any(report.kind == "memory" for report in attempt.reports)
+    needs_memory = any(report.kind in ("memory", "gpu") for report in attempt.reports)
     # Other nodes than this one may have an interface that has kept MPI from connecting them.
     may_help = _could_not_connect(attempt.reports) or len(list_interfaces()) > 1
     needs_probe = len(attempt.allocated_nodes) > 1 and may_help

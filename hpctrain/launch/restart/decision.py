@@ -17,7 +17,7 @@ from typing import Literal, get_args
 
 from hpctrain import errors
 from hpctrain.launch.restart.history import History
-from hpctrain.transport.failure_detection.failure_kinds import FailureKind
+from hpctrain.transport.failure_detection.failure_kinds import KERNEL_ADVICE, FailureKind
 from hpctrain.transport.failure_detection.failure_reports import FailureReport
 
 PERMANENT_EXIT_CODES = (
@@ -42,6 +42,7 @@ _MAX_PAUSE_S = 600
 _RESUBMIT = "submit the script again to resume"
 _FAILURE_NAMES = {
     "device": "a GPU error",
+    "gpu": "an error of a GPU kernel",
     "io": "an I/O error",
     "memory": "an out-of-memory error",
     "nan": "inf or NaN",
@@ -134,6 +135,16 @@ def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
         unfit = _find_unfit_nodes(attempt, history, blamed=())
         return Decision("requeue", code, "", history, nodes=unfit)
 
+    may_retry = limits.retry_errors and history.failures < limits.max_failures
+    if may_retry and _needs_later_job(attempt, code):
+        reason = "the disk is full" if code == errors.EXIT_CANNOT_WRITE else "the GPU models differ"
+        history = replace(history, failures=history.failures + 1)
+        unfit = _find_unfit_nodes(attempt, history, blamed=())
+        return Decision("requeue", code, f"{reason}, so a later job tries", history, nodes=unfit)
+    suspects = _find_reporting_nodes(attempt, "gpu")
+    if may_retry and suspects and attempt.healthy_nodes is None and not attempt.interruption:
+        return Decision("probe", code, "", history)  # its result tells the node from the program
+
     reason = _explain_permanent_failure(attempt, code, limits, history)
     if not reason and _has_failed_before_training(attempt, code, history):
         # A failure before the first step is a bug in the program, unless a broken node explains it,
@@ -141,7 +152,7 @@ def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
         may_probe = limits.retry_errors and len(attempt.active_nodes) > 1
         if may_probe and attempt.healthy_nodes is None and not attempt.interruption:
             return Decision("probe", code, "", history)
-        if not _is_explained_by_node(attempt):
+        if not _is_explained_by_node(attempt, history):
             reason = "the program failed before its first step"
     if not reason and history.failures >= limits.max_failures:
         reason = (
@@ -149,14 +160,16 @@ def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
             f"checkpoint (--max-failures {limits.max_failures}){attempt.no_progress_advice}"
         )
     if not reason:
-        return _place_retry(attempt, code, limits, _count_failure(attempt, history))
+        blamed = _find_blamed_nodes(attempt, history)
+        return _place_retry(attempt, code, limits, _count_failure(attempt, history), blamed)
 
     if not has_progressed and _may_need_all_nodes(attempt, limits):
         reason = f"the run cannot resume on {len(attempt.active_nodes)} of its {limits.nodes} nodes"
         history = replace(history, failures=0, steps_to_pass={}, needs_all_nodes=True)
         left_out = [node for node in attempt.allocated_nodes if node not in attempt.active_nodes]
         return Decision("requeue", code, reason, history, nodes=left_out)
-    return Decision("exit", code, f"not restarted: {reason}", history)
+    advice = f". {KERNEL_ADVICE}" if suspects else ""
+    return Decision("exit", code, f"not restarted: {reason}{advice}", history)
 
 
 def find_cause(attempt: Attempt) -> FailureReport | None:
@@ -285,6 +298,13 @@ def _explain_why_nothing_follows(attempt: Attempt, limits: Limits, history: Hist
     return ""
 
 
+def _needs_later_job(attempt: Attempt, code: int) -> bool:
+    if cause := find_cause(attempt):
+        return cause.kind == "later"
+    # A full disk has no room for a report, and a run that has trained was writable before.
+    return code == errors.EXIT_CANNOT_WRITE and attempt.has_trained
+
+
 def _explain_permanent_failure(
     attempt: Attempt, code: int, limits: Limits, history: History
 ) -> str:
@@ -304,9 +324,11 @@ def _explain_permanent_failure(
         return f"{cause.origin} is permanent"
     if not limits.retry_errors:
         return f"{cause.origin}, and the job has --no-retry-errors"
+    if cause.kind == "gpu" and _is_explained_by_node(attempt, history):
+        return ""
     for report in _list_repeatable_errors(attempt):
         name = _name_error(report)
-        if _identify_with_step(report, attempt) in history.exceptions:
+        if report.step is not None and _has_recurred_in_step(report, attempt, history):
             return f"{name} recurred after step {report.step}"
         # An error that has not occurred before gets -1, so that it is always retried.
         step_to_pass = history.steps_to_pass.get(f"{name} of {attempt.run}", -1)
@@ -337,7 +359,7 @@ def _may_need_all_nodes(attempt: Attempt, limits: Limits) -> bool:
 def _list_repeatable_errors(attempt: Attempt) -> list[FailureReport]:
     """Return the reports of errors that may be the program's own, whichever ranks raised them."""
     cause = find_cause(attempt)
-    if cause is None or cause.kind not in ("memory", "nan", "error"):
+    if cause is None or cause.kind not in ("gpu", "memory", "nan", "error"):
         return []
     reports = [report for report in attempt.reports if report.kind == cause.kind]
     if cause.kind == "error":
@@ -357,41 +379,61 @@ def _identify_with_step(report: FailureReport, attempt: Attempt) -> str:
     return f"{_name_error(report)} after step {report.step} of {attempt.run}"
 
 
+def _has_recurred_in_step(report: FailureReport, attempt: Attempt, history: History) -> bool:
+    steps = [report.step]
+    if report.kind == "gpu" and report.step is not None:
+        steps += [report.step - 1, report.step + 1]  # a later call reports a kernel's failure
+    names = (_identify_with_step(replace(report, step=step), attempt) for step in steps)
+    return any(name in history.exceptions for name in names)
+
+
 def _count_failure(attempt: Attempt, history: History) -> History:
+    blamed = _find_blamed_nodes(attempt, history)
     node_failures = Counter(history.node_failures)
-    node_failures.update(_find_blamed_nodes(attempt))
+    node_failures.update(blamed)
+    node_failures.update(set(blamed) & set(history.suspects))  # their earlier error counts now
+    is_explained = _is_explained_by_node(attempt, history)
     history = replace(history, failures=history.failures + 1, node_failures=dict(node_failures))
-    if _is_explained_by_node(attempt):
+    if is_explained:
         return history
 
+    suspects = sorted({*history.suspects, *_find_reporting_nodes(attempt, "gpu")})
     exceptions = set(history.exceptions)
     steps_to_pass = dict(history.steps_to_pass)
     for report in _list_repeatable_errors(attempt):
         step_to_pass = attempt.checkpoint_step
-        if report.step is not None:
-            exceptions.add(_identify_with_step(report, attempt))
-            if report.kind == "nan":
-                # A script's NaN shows at the next checkpoint, whose step varies between attempts.
-                step_to_pass = report.step
+        exceptions.add(_identify_with_step(report, attempt))
+        if report.kind == "nan" and report.step is not None:
+            # A script's NaN shows at the next checkpoint, whose step varies between attempts.
+            step_to_pass = report.step
         steps_to_pass[f"{_name_error(report)} of {attempt.run}"] = step_to_pass
-    return replace(history, exceptions=sorted(exceptions), steps_to_pass=steps_to_pass)
+    return replace(
+        history, exceptions=sorted(exceptions), steps_to_pass=steps_to_pass, suspects=suspects
+    )
 
 
 def _has_stalled(attempt: Attempt) -> bool:
     return any(report.kind == "lost" for report in attempt.reports)
 
 
-def _is_explained_by_node(attempt: Attempt) -> bool:
-    return bool(set(_find_blamed_nodes(attempt)) & set(attempt.active_nodes))
+def _is_explained_by_node(attempt: Attempt, history: History) -> bool:
+    return bool(set(_find_blamed_nodes(attempt, history)) & set(attempt.active_nodes))
 
 
-def _find_blamed_nodes(attempt: Attempt) -> list[str]:
+def _find_reporting_nodes(attempt: Attempt, kind: str, others: Sequence[str] = ()) -> set[str]:
+    hosts = [report.host for report in attempt.reports if report.kind == kind]
+    names = {_short_name(host) for host in (*hosts, *others)}
+    return {node for node in attempt.active_nodes if _short_name(node) in names}
+
+
+def _find_blamed_nodes(attempt: Attempt, history: History) -> list[str]:
     """Return the nodes that had a GPU error, crashed first, went silent or failed the probe."""
     # After another failure, a crash is only its consequence.
     kind = "device" if find_cause(attempt) or _has_stalled(attempt) else "crash"
-    hosts = [report.host for report in attempt.reports if report.kind == kind]
-    names = {_short_name(host) for host in (*hosts, *attempt.lost_hosts)}
-    reported = {node for node in attempt.active_nodes if _short_name(node) in names}
+    reported = _find_reporting_nodes(attempt, kind, attempt.lost_hosts)
+    if not any(_has_recurred_in_step(report, attempt, history) for report in attempt.reports):
+        # A program's error stays with its step, and a device's with its node.
+        reported |= _find_reporting_nodes(attempt, "gpu") & set(history.suspects)
     blamed = _keep_minority(reported, attempt.active_nodes)
     if attempt.healthy_nodes is not None:
         unhealthy = set(attempt.allocated_nodes) - set(attempt.healthy_nodes)
@@ -420,9 +462,10 @@ def _find_unfit_nodes(attempt: Attempt, history: History, blamed: Sequence[str])
     return unfit
 
 
-def _place_retry(attempt: Attempt, code: int, limits: Limits, history: History) -> Decision:
+def _place_retry(
+    attempt: Attempt, code: int, limits: Limits, history: History, blamed: Sequence[str]
+) -> Decision:
     """Retry in this allocation, unless it lacks nodes or time."""
-    blamed = _find_blamed_nodes(attempt)
     unfit = _find_unfit_nodes(attempt, history, blamed)
     is_probed = attempt.healthy_nodes is not None
     usable = [node for node in attempt.allocated_nodes if node not in unfit]

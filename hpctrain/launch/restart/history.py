@@ -10,7 +10,7 @@ from hpctrain.errors import check_format_version
 from hpctrain.migrations.run_files import upgrade_job_history
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 
-_FORMAT = 2
+_FORMAT = 3
 
 
 @dataclass(frozen=True)
@@ -37,6 +37,8 @@ class History:
     """The errors that were retried, each with its step."""
     node_failures: dict[str, int] = field(default_factory=dict)
     """How often each node has failed."""
+    suspects: list[str] = field(default_factory=list)
+    """The nodes on which a GPU's kernel has failed, which the program may have caused."""
     positions: dict[str, list[int]] = field(default_factory=dict)
     """`OwnProgress.positions`, for a program with its own checkpoints."""
 

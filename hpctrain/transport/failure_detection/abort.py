@@ -20,6 +20,7 @@ from typing import NoReturn, Protocol
 from hpctrain import errors
 from hpctrain.transport.failure_detection.exit_timeout import EXIT_TIMEOUT_ENV, read_exit_timeout_s
 from hpctrain.transport.failure_detection.failure_kinds import (
+    KERNEL_ADVICE,
     classify_failure,
     exit_code_for_exception,
 )
@@ -261,7 +262,9 @@ class AbortAllRanksGuard:
             delay_s = _NONZERO_RANK_DELAY_S if self._rank > 0 else 0.0
             self.abort_all_ranks(code, _format_error(error), delay_s)
         text = "".join(traceback.format_exception(error))
-        if classify_failure(error) == "lost":
+        if classify_failure(error) == "gpu":
+            text += KERNEL_ADVICE
+        elif classify_failure(error) == "lost":
             self._wait_for_code_of_lost_peer()
             text += (
                 "another process of this run died or did not answer: ending all ranks; the run can "

@@ -13,12 +13,14 @@ from hpctrain import errors
 from hpctrain.transport.failure_detection.peer_failure_detection import is_peer_failure
 
 FailureKind = Literal[
-    "device", "io", "permanent", "memory", "nan", "error", "exit", "lost", "crash"
+    "device", "gpu", "io", "later", "permanent", "memory", "nan", "error", "exit", "lost", "crash"
 ]
 """The kinds of failure. If the ranks report several, the earliest in this list is the cause.
 
 - device: This rank's own GPU has failed, is busy or is missing.
+- gpu: A GPU's kernel or library has failed, which the program or the device may have caused.
 - io: A file system or a connection has failed.
+- later: Only a later job may succeed, because the quota is full or the GPUs are of mixed models.
 - permanent: Wrong usage or settings, changed data, `sys.exit` in training, or a repeated stall.
 - memory: The host or a GPU is out of memory.
 - nan: The loss, a gradient or the state holds inf or NaN.
@@ -27,6 +29,11 @@ FailureKind = Literal[
 - lost: Another process has died, or a wait has timed out.
 - crash: This rank has died of a signal such as SIGABRT, with which NCCL answers a GPU fault.
 """
+
+KERNEL_ADVICE = (
+    "The likely cause is an index out of range, such as a token id or a label, or too little GPU "
+    "memory. CUDA_LAUNCH_BLOCKING=1 or a run on the CPU shows where"
+)
 
 _EXIT_INTERRUPTED = 130  # 128 + SIGINT, as in a shell
 _GPU_ERROR = re.compile(
@@ -43,6 +50,12 @@ _GPU_MISUSE = re.compile(
     r"|_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM)|driver version is insufficient"
 )
 """GPU errors that the program or its installation causes, and that say nothing about the node."""
+_KERNEL_ERROR = re.compile(
+    r"launch failure|illegal (memory access|instruction)|misaligned address|unhandled \w+ error"
+    r"|(BLAS|CUDNN)_STATUS_|HSA_STATUS_ERROR_MEMORY"
+)
+"""GPU errors that follow a bad index or a lack of memory, but also a fault of the device."""
+_DISK_FULL = re.compile("Disk quota exceeded|No space left on device")
 _OUT_OF_MEMORY = re.compile(r"out of memory|DefaultCPUAllocator|_STATUS_ALLOC_FAILED")
 
 
@@ -51,10 +64,11 @@ def classify_failure(error: BaseException) -> FailureKind:
     if not isinstance(error, Exception):
         return "permanent"  # SystemExit and KeyboardInterrupt
     chain = list(errors.exception_chain(error))
-    if any(map(_is_own_device_error, chain)):
+    if text := " ".join(map(errors.exception_text, filter(_is_own_device_error, chain))):
         # All ranks raise a copy of rank 0's error, which says nothing about their own nodes.
-        is_copy = any(isinstance(link, errors.RankZeroError) for link in chain)
-        return "lost" if is_copy else "device"
+        if any(isinstance(link, errors.RankZeroError) for link in chain):
+            return "lost"
+        return "gpu" if _KERNEL_ERROR.search(text) and "uncorrectable" not in text else "device"
     if isinstance(error, errors.TransientIOError | errors.WriteTimeoutError):
         return "io"
     # Check this before the I/O errors, because a lost peer often shows as a connection error.
@@ -62,6 +76,9 @@ def classify_failure(error: BaseException) -> FailureKind:
         return "lost"
     if errors.is_transient_io_error(error):
         return "io"
+    is_disk_full = isinstance(error, errors.WriteError) and _DISK_FULL.search(str(error))
+    if is_disk_full or isinstance(error, errors.MixedGpusError):
+        return "later"
     if any(map(_is_out_of_memory, chain)):
         return "memory"
     if isinstance(error, errors.NonFinite):
@@ -81,7 +98,7 @@ def is_hidden_by_exit(error: BaseException) -> bool:
     itself, or one that stands for an exit code, as Click's do, leads to a deliberate exit.
     """
     kind = classify_failure(error)
-    if kind in ("device", "io", "lost"):
+    if kind in ("device", "gpu", "io", "later", "lost"):
         return True
     trace = error.__traceback__  # a traceback begins at the frame that caught the exception
     is_caught_by_script = trace and trace.tb_frame.f_globals.get("__name__") == "__main__"

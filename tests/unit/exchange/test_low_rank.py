@@ -20,6 +20,7 @@ from hpctrain.compress.topk.factored_matrix import FactoredMatrix
 from hpctrain.compress.topk.matrices import ROWS
 from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.sparse_vector import SparseVector
+from hpctrain.errors import MixedGpusError
 from hpctrain.exchange import Auto, Topk
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.topk import topk_exchange
@@ -442,6 +443,7 @@ def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refu
         with pytest.raises(RankError) as refused:
             on_nodes(THREE, *arguments)
     assert "this job has A100, H200" in str(refused.value)
+    assert isinstance(refused.value.__cause__, MixedGpusError)
 
 
 def digest_of_replicated_work(kernel):

@@ -20,6 +20,7 @@ LIMITS = Limits(
 )
 BUG = FailureReport("error", 70, "n2", 40, "KeyError in train.py:7")
 GPU = FailureReport("device", 71, "n2.site.example", 40, "RuntimeError in train.py:9")
+KERNEL = FailureReport("gpu", 70, "n2", 40, "AcceleratorError in linear.py:1")
 DISK = FailureReport("io", 71, "n2", None, "OSError in data.py:3")
 NAN = FailureReport("nan", 70, "n1", 40, "NonFinite in checkpointer.py:1")
 MEMORY = FailureReport("memory", 70, "n2", 40, "OutOfMemoryError in linear.py:1")
@@ -290,3 +291,61 @@ def test_gpu_errors_on_most_nodes_blame_no_node():
 )
 def test_the_job_returns_to_the_queue_only_for_lack_of_nodes_or_time(facts, action):
     assert Job().fail(**facts) == action
+
+
+@pytest.mark.parametrize(("first", "second"), [(40, 40), (40, 41), (0, 0), (None, None)])
+@pytest.mark.parametrize("nodes", [1, 3, 4])
+def test_a_failed_kernel_that_recurs_in_its_step_is_the_programs(first, second, nodes):
+    job = Job(nodes=nodes, min_nodes=nodes)
+    kernel = replace(KERNEL, host="n1")
+    assert (job.fail(replace(kernel, step=first)), job.active) == ("restart", NODES[:nodes])
+    assert job.fail(replace(kernel, step=second, origin="RuntimeError in rnn.py:2")) == "exit"
+    assert (job.last.exit_code, job.history.node_failures) == (70, {})
+    assert "recurred" in job.last.reason
+    assert "token id" in job.last.reason
+
+
+@pytest.mark.parametrize("n_passed_probes", [0, 1])
+def test_a_failed_kernel_excludes_a_node_that_fails_the_probe(n_passed_probes):
+    job = Job()
+    for _ in range(n_passed_probes):
+        assert job.fail(KERNEL) == "restart"
+    assert (job.fail(KERNEL, healthy=["n1", "n3", "n4"]), job.last.nodes) == ("requeue", ["n2"])
+
+
+@pytest.mark.parametrize(("step", "saved"), [(12, 0), (900, 800)])
+def test_a_node_whose_kernels_fail_in_different_steps_is_excluded(step, saved):
+    job = Job()
+    assert job.fail(KERNEL) == "restart"
+    assert (job.fail(replace(KERNEL, step=step), saved=saved), job.last.nodes) == (
+        "requeue",
+        ["n2"],
+    )
+
+
+def test_kernels_that_fail_on_different_nodes_exclude_none():
+    job = Job()
+    assert job.fail(KERNEL) == job.fail(replace(KERNEL, host="n3", step=90), saved=80) == "restart"
+    assert job.history.node_failures == {}
+
+
+@pytest.mark.parametrize(
+    ("reports", "code"),
+    [
+        ([FailureReport("later", 69, "n1", None, "MixedGpusError in device_setup.py:1")], 69),
+        ([FailureReport("later", 73, "n1", 40, "WriteError in checkpointer.py:1")], 73),
+        ([], 73),  # there was no room for a report
+    ],
+)
+def test_mixed_gpus_and_a_full_disk_return_to_the_queue_up_to_max_failures(reports, code):
+    facts = {"launcher_code": code, "has_trained": True}
+    job = Job()
+    actions = [job.fail(*reports, saved=saved, **facts) for saved in (0, 0, 9, 9, 9)]
+    assert actions == ["requeue"] * 4 + ["exit"]
+    assert (job.last.exit_code, job.history.node_failures) == (code, {})
+    assert Job(retry_errors=False).fail(*reports, **facts) == "exit"
+
+
+def test_a_folder_that_cannot_be_written_for_another_reason_ends_the_job():
+    refusal = FailureReport("permanent", 73, "n1", None, "WriteError in run_folder.py:1")
+    assert Job().fail(refusal, has_trained=True) == Job().fail(launcher_code=73) == "exit"

@@ -19,7 +19,7 @@ from hpctrain.control.device_setup import (
     suggest_gpu_speedups,
 )
 from hpctrain.control.rng_state import RngState
-from hpctrain.errors import BackendError
+from hpctrain.errors import BackendError, MixedGpusError
 from hpctrain.launch.restart.command import answer_job_script
 from hpctrain.state import Placed, State
 from hpctrain.transport import gpu_assignment
@@ -258,7 +258,7 @@ def test_shared_random_numbers_are_refused_on_different_gpu_models(monkeypatch, 
         return
     with pytest.raises(RankError) as refused:
         run_threads(2, rank_program)
-    assert isinstance(refused.value.__cause__, BackendError)
+    assert isinstance(refused.value.__cause__, MixedGpusError)
     assert "A100, H200" in str(refused.value)
 
 
