@@ -71,6 +71,8 @@ def _validate_node_hour_budget(value: object) -> str:
 
 DurationS = Annotated[float, BeforeValidator(_coerce_to_seconds)]
 """A duration in seconds, written as a number or as "30m"."""
+Precision = Literal["float32", "tf32", "bfloat16", "pytorch"]
+"""With "pytorch", torch's settings stay, which by default allow TF32 only in cuDNN."""
 MAX_THREADS = 4096
 _LACKS_BUILD = "lacks the method build, which builds the implementation"
 
@@ -101,11 +103,14 @@ class Train(Table):
     """
     dtype: Literal["float32", "float64"] = "float32"
     """Data type of parameters, gradients and optimizer state."""
-    precision: Literal["float32", "tf32", "bfloat16"] = "float32"
+    precision: Literal["auto", "float32", "tf32", "bfloat16"] = "auto"
     """Mixed precision for float32 parameters on a GPU. tf32 rounds the inputs of matrix products to
     10 bits; bfloat16 runs forward and backward in bfloat16 where that is safe, and the rest in
-    tf32. A CPU benefits from bfloat16 only if it has hardware support for that format.
+    tf32. "auto" takes bfloat16 for text, images and pretrained models, except for regression, if
+    all GPUs support it natively. Otherwise it leaves PyTorch's settings, and CPUs use float32.
     """
+    chosen_precision: Precision | None = None
+    """What precision = "auto" has chosen. A run saves this key, and a new run ignores it."""
     compile: bool = False
     """Compile the model with torch.compile; the first steps take longer."""
     recompute: bool = False
@@ -136,9 +141,15 @@ class Train(Table):
             )
         if (self.threads or 0) > MAX_THREADS:
             raise ValueError(f"threads = {self.threads}: the limit is {MAX_THREADS:,}")
-        if self.precision != "float32" and self.dtype != "float32":
+        if self.precision in ("tf32", "bfloat16") and self.dtype != "float32":
             raise ValueError(f'precision = "{self.precision}" needs dtype = "float32"')
         return self
+
+    def precision_on(self, device_type: str) -> Precision:
+        """Return the precision in which the run computes on "cpu" or on "cuda"."""
+        if self.precision != "auto":
+            return self.precision
+        return "float32" if device_type == "cpu" else self.chosen_precision or "pytorch"
 
 
 class TopologyConfig(Table):
@@ -171,9 +182,9 @@ class Evaluate(Table):
     every_steps: int | None = Field(default=None, ge=1)
     """Also evaluate every this many steps."""
     batch: int = Field(default=250, ge=1)
-    """Number of validation samples per forward pass on each rank. The default shrinks for large
-    samples, so that a batch takes at most 256 MiB. For a Hugging Face model that computes its own
-    loss, it shrinks to the size of a training pass.
+    """Number of validation samples per forward pass on each rank. `predict` uses it too. The
+    default shrinks so that a batch takes at most 256 MiB, and to the size of a training pass
+    unless the model is "logistic" or "mlp".
     """
     replicas: Literal["never", "end", "always"] = "end"
     """With a [[sync]] section, when to evaluate each replica separately, in addition to the

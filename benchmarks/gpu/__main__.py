@@ -12,6 +12,7 @@
 | script-* | top-k and 4 bits on simulated nodes, in a DDP script | the same |
 | config-* | every other method, on 2 ranks | the CPU's loss |
 | loop-* | custom loops with `attach` and DDP, stopped and resumed | the CPU's loss |
+| pinned | nothing: it copies a checkpoint to the host | it pins only its own size |
 | case-* | CUDA graphs, LSTMs, workers, float16 and failures | an exact resume, the right error |
 
 | timing | what it times | good if |

@@ -9,8 +9,10 @@ from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.run_config import Run
 from hpctrain.config.topology_warnings import MAX_CHECKED_RANKS
 from hpctrain.errors import warn_user
+from hpctrain.models.loss import validation_loss
 from hpctrain.models.loss_probe import describe_compared_samples
 from hpctrain.trainer import memory_report, trainer_builder
+from hpctrain.trainer.evaluator import validation_batches
 from hpctrain.trainer.train_step import accumulate_gradients
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, build_or_resume_trainer
 from hpctrain.trainer.training_context import TrainingContext
@@ -19,7 +21,7 @@ from hpctrain.transport.threads import RankError, run_threads
 
 
 def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = None) -> list[str]:
-    """Run one rank's forward and backward pass on the CPU and return a memory report.
+    """Run one rank's training pass and validation pass on the CPU, and return a memory report.
 
     Args:
         loaded: The configuration.
@@ -49,6 +51,7 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = N
                 for text in ctx.data.warnings:
                     warn_user(f"warning: {text}")
             accumulate_gradients(ctx, ctx.loader.next_batch(share, ctx.clock.samples_left))
+            _run_validation_passes(ctx, ranks)
             lines = memory_report.format_memory_report(ctx, ranks)
             _warn_about_loss(ctx, run, share)
             return lines + _describe_checkpoint(run, ctx.flat.n_params, ranks, nodes or ranks)
@@ -57,6 +60,15 @@ def estimate_rank_memory(loaded: LoadedConfig, ranks: int, nodes: int | None = N
         return run_threads(1, measure)[0]
     except RankError as error:
         raise error.__cause__ or error from None
+
+
+def _run_validation_passes(ctx: TrainingContext, ranks: int) -> None:
+    """Evaluate the last two batches, which for texts are the longest, as one of `ranks` ranks."""
+    size = min(ctx.config.evaluate.batch, max(1, len(ctx.data.test) // ranks))
+    with ctx.preserve_rng_and_buffers():
+        ctx.flat.module.eval()
+        for inputs, targets in validation_batches(ctx, ctx.comm, size, part=slice(-2, None)):
+            validation_loss(ctx.flat.module, ctx.spec, inputs, targets)
 
 
 def _warn_about_loss(ctx: TrainingContext, run: Run, share: int) -> None:

@@ -19,7 +19,7 @@ _PLACEMENT_KEYS = {
     "data.root", "data.stage", "data.workers", "data.prefetch", "data.every_folder",
     "data.codes_as_numbers", "data.split_in_memory", "data.changed_after_step",
     "exchange.dense_backend", "exchange.gpu_kernel",
-    "train.device", "train.share_gpus", "train.threads",
+    "train.device", "train.share_gpus", "train.threads", "train.chosen_precision",
 }  # fmt: skip
 """Keys that only choose where data and computation are placed, and how they are moved."""
 

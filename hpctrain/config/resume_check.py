@@ -123,16 +123,20 @@ def _with_saved_defaults(run: Run, folder: Path) -> Run:
     Top-k's residuals with AdamW fit only the saved value of `gives`.
     """
     run = with_saved_class_labels(run, folder)
-    if not (isinstance(run.exchange, Topk) and isinstance(run.optimiser, AdamW)):
-        return run
     saved = load_checkpoint_config(folder, config_toml="")
-    if saved is None or not isinstance(saved.exchange, Topk):
+    if saved is None:
         return run
-    kept = run.model_copy(
-        update={"exchange": run.exchange.with_default_gives(saved.exchange.gives)}
-    )
-    # Validate again, because exchange.gives = "update" conflicts with some other settings.
-    if kept.exchange.gives != run.exchange.gives:
+    sections: dict[str, Any] = {}
+    if run.train.precision == "auto":
+        precision = saved.train.model_dump(include={"precision", "chosen_precision"})
+        sections["train"] = run.train.model_copy(update=precision)
+    keeps_gives = isinstance(run.optimiser, AdamW)
+    if keeps_gives and isinstance(run.exchange, Topk) and isinstance(saved.exchange, Topk):
+        sections["exchange"] = run.exchange.with_default_gives(saved.exchange.gives)
+    kept = run.model_copy(update=sections)
+    # Validate again, because "update" and a reduced precision conflict with some other settings.
+    is_reduced = kept.train.precision not in (run.train.precision, "float32")
+    if kept.exchange.gives != run.exchange.gives or is_reduced:
         validate_config(kept.model_dump(exclude_none=True), str(folder), {}, is_saved=True)
     return kept
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Any
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
@@ -199,6 +200,19 @@ class Run(Table):
         if not (info.context or {}).get(IS_SAVED_CONFIG):
             self._check_startup_requirements()
         return self
+
+    def with_fitting_eval_batch(self, ranks: int, sample_values: int) -> Run:
+        """Return a copy whose default `evaluate.batch` fits where training on `ranks` ranks does.
+
+        The activations of a pass can be far larger than its `sample_values`, as logits are.
+        """
+        size = self.evaluate.batch_for(sample_values)
+        # The activations of plain linear layers are small beside their gradients.
+        if self.evaluate.has_default_batch and self.model.kind not in ("logistic", "mlp"):
+            share = math.ceil(self.batch.batch_global / ranks)
+            size = min(size, share, self.batch.micro_batch or share)
+        evaluate = self.evaluate.model_copy(update={"batch": size})
+        return self.model_copy(update={"evaluate": evaluate})
 
     def depends_on_detected_hardware(self) -> bool:
         """Return True if ranks are grouped by switch or NUMA domain, known only inside a job."""

@@ -10,7 +10,7 @@ from typing import Any, Literal
 import numpy as np
 import torch
 
-from hpctrain.config_base import Train
+from hpctrain.config_base import Precision, Train
 from hpctrain.control.cpu_affinity import find_cpu_affinity
 from hpctrain.errors import BackendError, ConfigError, MissingGpuError, MixedGpusError, warn_user
 from hpctrain.transport import gpu_assignment
@@ -138,7 +138,8 @@ def apply_tf32_and_determinism(
     Raises:
         ConfigError: Reduced precision is configured, and `train.device = "auto"` chose the CPU.
     """
-    if train.precision != "float32" and train.device == "auto" and device.type == "cpu":
+    precision = train.precision_on(device.type)
+    if precision != "float32" and train.device == "auto" and device.type == "cpu":
         raise ConfigError(
             f'train.precision = "{train.precision}" is for GPUs and this run is on the CPU; set it '
             'to "float32", or set train.device = "cpu" explicitly to use "bfloat16" there'
@@ -151,7 +152,7 @@ def apply_tf32_and_determinism(
         os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # deterministic cuBLAS
         torch.use_deterministic_algorithms(True)
     try:
-        with _allow_tf32(allowed=train.precision != "float32"):
+        with apply_tf32(precision):
             yield
     finally:
         torch.set_deterministic_debug_mode(deterministic)
@@ -160,12 +161,16 @@ def apply_tf32_and_determinism(
 
 
 @contextmanager
-def _allow_tf32(*, allowed: bool) -> Iterator[None]:
+def apply_tf32(precision: Precision) -> Iterator[None]:
     """Allow or forbid TF32 inside the block, and restore the script's settings after it. Local.
 
     Newer releases of torch have `fp32_precision` for each operation beside the two older switches,
     and refuse to read an older switch that disagrees with it. So both kinds are set.
     """
+    if precision == "pytorch":
+        yield
+        return
+    allowed = precision != "float32"
     cudnn: Any = torch.backends.cudnn
     operations: list[Any] = []
     if hasattr(cudnn, "conv"):
@@ -194,6 +199,11 @@ def _allow_tf32(*, allowed: bool) -> Iterator[None]:
                 operation.fp32_precision = precision
 
 
+def has_native_bfloat16(device: torch.device) -> bool:
+    """Return True if a GPU has matrix units for bfloat16."""
+    return torch.version.hip is not None or torch.cuda.get_device_capability(device) >= (8, 0)
+
+
 def suggest_gpu_speedups(train: Train, device: torch.device) -> str | None:
     """Suggest settings that are off but would speed up GPU training: bfloat16, torch.compile.
 
@@ -202,10 +212,9 @@ def suggest_gpu_speedups(train: Train, device: torch.device) -> str | None:
     if device.type == "cpu":
         return None
     keys = []
-    amd = torch.version.hip is not None
-    has_tensor_cores = amd or torch.cuda.get_device_capability(device) >= (8, 0)  # for bfloat16
-    if train.precision == train.dtype == "float32" and has_tensor_cores:
-        other = "" if amd else ' (or "tf32")'
+    is_full = train.precision_on(device.type) in ("float32", "pytorch")
+    if is_full and train.dtype == "float32" and has_native_bfloat16(device):
+        other = "" if torch.version.hip else ' (or "tf32")'
         keys.append(f'train.precision = "bfloat16"{other} for its matrix units')
     if not train.compile:
         keys.append("train.compile = true for fewer and larger kernels")

@@ -28,7 +28,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
 from hpctrain.transport.communicator import Communicator
-from hpctrain.transport.pinned_memory import empty_host_buffer
+from hpctrain.transport.pinned_memory import lasting_host_buffer
 from hpctrain.transport.tensor_collectives import TensorCollectives
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class FlatParameterPacker:
             self._host = self.read(everything)
             return self._host
         if not self._host.numel():
-            self._host = empty_host_buffer([self.size], self.dtype, self.device)
+            self._host = lasting_host_buffer([self.size], self.dtype, self.device)
         return self.read(everything, out=self._host)
 
     def unpack(self) -> None:

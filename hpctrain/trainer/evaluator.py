@@ -216,25 +216,24 @@ def compute_validation_metrics(
 
 
 def validation_batches(
-    ctx: TrainingContext, comm: Communicator, batch_size: int
+    ctx: TrainingContext, comm: Communicator, batch_size: int, part: slice = slice(None)
 ) -> Iterator[tuple[BatchData, BatchData]]:
-    """Yield this rank's contiguous share of the validation set as (inputs, targets). Local."""
+    """Yield this rank's contiguous share of the validation set as (inputs, targets). Local.
+
+    `part` selects some of the batches.
+    """
     samples = ctx.data.test
     never_single = ctx.eval_needs_two_samples
-    batch_size = min(batch_size, ctx.config.evaluate.batch_for(ctx.spec.sample_values))
-    if ctx.spec.by_name and ctx.config.evaluate.has_default_batch:
-        # The logits of a language model are far larger than its inputs. A training pass fits.
-        training = ctx.config.batch
-        share = math.ceil(training.batch_global / ctx.comm.size)
-        batch_size = min(batch_size, training.micro_batch or share, share)
+    fitted = ctx.config.with_fitting_eval_batch(ctx.comm.size, ctx.spec.sample_values)
+    batch_size = min(batch_size, fitted.evaluate.batch)
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
     # A metrics function gets the samples in their order.
     if isinstance(samples, TextSamples) and ranges and not ctx.config.evaluate.metrics:
         ranges = samples.sort_by_length(ranges)
-    batches = iter_eval_batches(samples, ranges, ctx.device, ctx.data.processes)
-    for indices, (inputs, targets) in zip(ranges, batches, strict=True):
+    batches = iter_eval_batches(samples, ranges[part], ctx.device, ctx.data.processes)
+    for indices, (inputs, targets) in zip(ranges[part], batches, strict=True):
         ctx.send_watchdog_heartbeat("evaluate")
         # Unreadable images can shrink a batch below the size that the model can evaluate.
         if len(inputs) >= min(len(indices), 2 if never_single else 1):

@@ -92,13 +92,15 @@ def suggest_memory_savings(ctx: TrainingContext) -> list[str]:
     The changes that cost least come first.
     """
     run = ctx.config
+    batch_per_rank = math.ceil(run.batch.batch_global / ctx.comm.size)
+    micro_batch = run.batch.micro_for(ctx.comm.size) or batch_per_rank
     settings = []
-    if run.train.precision != "bfloat16" and ctx.device.type == "cuda":
+    if run.evaluate.batch > micro_batch and not run.evaluate.has_default_batch:
+        settings.append(f"evaluate.batch = {micro_batch}")
+    if run.train.precision_on("cuda") != "bfloat16" and ctx.device.type == "cuda":
         settings.append('train.precision = "bfloat16"')
     if run.has_full_mean_gradient and ctx.replicas.replica_comm.size > 1 and ctx.optimizer.vectors:
         settings.append("optimizer.sharded = true")
-    batch_per_rank = math.ceil(run.batch.batch_global / ctx.comm.size)
-    micro_batch = run.batch.micro_for(ctx.comm.size) or batch_per_rank
     if micro_batch > 1:
         settings.append(
             f"batch.micro_batch = {micro_batch // 2} (the same update by gradient accumulation)"

@@ -33,6 +33,11 @@ from hpctrain.trainer.early_stopping import EarlyStopping
 from hpctrain.trainer.training_context import TrainingContext
 from hpctrain.units import format_bytes, format_node_hours
 
+_PRECISIONS = {
+    "bfloat16": ", mixed precision in bfloat16",
+    "tf32": ", products in tf32",
+    "pytorch": ", PyTorch's default precision",
+}
 _MAX_CLASS_NAMES = 10
 _MIN_SAMPLES_PER_CLASS = 10
 """Classes without a validation sample are reported only if the validation set has at least this
@@ -100,9 +105,7 @@ def format_startup_summary(
     comm = ctx.comm
     location = _describe_data_location(run)
     policy = _describe_adaptive_batch(run)
-    dtype: str = run.train.dtype
-    if run.train.precision == "bfloat16":
-        dtype += ", mixed precision in bfloat16"
+    dtype = run.train.dtype + _PRECISIONS.get(ctx.config.train.precision_on(ctx.device.type), "")
     lines = [
         f"hpctrain {__version__}  {run.name} ({loaded.source})",
         f"ranks     {_describe_placement(ctx, cores)}",
@@ -134,7 +137,7 @@ def format_startup_summary(
         lines += [f"          {failure}" for failure in ctx.sync_rules.kernel_failures]
     if goal := EarlyStopping(run.evaluate).goal:
         lines.append(f"best      keeps {goal} in {BEST_MODEL_FILE}")
-    if faster := suggest_gpu_speedups(run.train, ctx.device):
+    if faster := suggest_gpu_speedups(ctx.config.train, ctx.device):
         lines.append(f"speed     unused: {faster}")
     cautions = _list_method_cautions(run, ctx)
     is_compact = run.checkpoint.compact

@@ -24,23 +24,25 @@ from hpctrain.config.loader import LoadedConfig
 from hpctrain.config.resume_check import is_run_complete, merge_with_saved_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import refuse_withheld_secrets
-from hpctrain.config_base import WatchdogConfig
+from hpctrain.config_base import Precision, WatchdogConfig
 from hpctrain.control.cpu_affinity import CpuAffinity, find_cpu_affinity
 from hpctrain.control.device_setup import (
+    apply_tf32,
     apply_tf32_and_determinism,
     choose_device,
+    has_native_bfloat16,
     set_thread_count,
 )
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
-from hpctrain.data.config import ArrayFiles, Source, TextTable
+from hpctrain.data.config import ArrayFiles, Images, Source, TextTable
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
-from hpctrain.models.hugging_face import set_class_names
+from hpctrain.models.hugging_face import find_hf_models, set_class_names
 from hpctrain.models.image_preprocessing import find_image_preprocessing
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.named_data import describe_wrong_pairs, pass_items_by_name, watch_wrapped_model
@@ -48,7 +50,7 @@ from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
 from hpctrain.models.text_models import fit_model_to_text_table
 from hpctrain.models.training_modes import restore_modes
 from hpctrain.models.warm_start import load_initial_weights
-from hpctrain.params.complex_tensors import cast_module
+from hpctrain.params.complex_tensors import cast_module, find_complex_tensors
 from hpctrain.params.flat import FlatModel
 from hpctrain.params.memory_format import prefer_channels_last
 from hpctrain.params.module_state import saved_order
@@ -155,8 +157,9 @@ def build_or_resume_trainer(
                 replaces_abort_s=is_default and not run.is_asynchronous,
             )
         device = choose_device(run.train.device, comm, share=run.train.share_gpus)
+        unchosen = run.train.model_copy(update={"chosen_precision": None})
         cleanup.enter_context(
-            apply_tf32_and_determinism(run.train, device, fixed_shapes=_has_fixed_batch_shapes(run))
+            apply_tf32_and_determinism(unchosen, device, fixed_shapes=_has_fixed_batch_shapes(run))
         )
         set_thread_count(run.train.threads, comm)
         cores = find_cpu_affinity(comm)
@@ -166,6 +169,12 @@ def build_or_resume_trainer(
         rng = RngState(run.seed, comm.rank)
         folder = run_manager.claimed_run.folder.path if run_manager.claimed_run else None
         run, data, flat = load_data_and_model(run, device, rng, comm, checkpoint, workers, folder)
+        if run.train.precision == "auto":
+            kept = run.train.chosen_precision if checkpoint else None
+            chosen = {"chosen_precision": kept or _choose_precision(run, data, flat, comm)}
+            run = run.model_copy(update={"train": run.train.model_copy(update=chosen)})
+            if device.type == "cuda":
+                cleanup.enter_context(apply_tf32(run.train.precision_on("cuda")))
         ctx = TrainingContext(run, training_comm, data, rng, flat, watchdog, run_manager)
         trainer = Trainer(ctx)
         exchange = ctx.exchange
@@ -197,6 +206,21 @@ def build_or_resume_trainer(
         ctx.exchange_connections.close()
         ctx.loader.close()
         data.close()
+
+
+def _choose_precision(run: Run, data: DataSets, flat: FlatModel, comm: Communicator) -> Precision:
+    """Return what `train.precision = "auto"` means for a new run, on all ranks. Collective."""
+    device = flat.params_P.device
+    if device.type == "cpu":
+        return "float32"
+    is_text = isinstance(run.data, TextTable) or data.spec.task == "language"
+    is_pretrained = isinstance(run.model, CustomModel) and run.model.uses_from_pretrained
+    suits = is_text or isinstance(run.data, Images) or is_pretrained or find_hf_models(flat.module)
+    is_regression = "regression" in (data.spec.task, data.spec.problem_type)
+    lacks_autocast = run.train.dtype == "float64" or find_complex_tensors(flat.module)
+    if not suits or is_regression or lacks_autocast:
+        return "pytorch"
+    return "bfloat16" if all(comm.allgather_json(has_native_bfloat16(device))) else "pytorch"
 
 
 def _begin_run_files(

@@ -221,7 +221,7 @@ class TrainingContext:
 
     def autocast(self) -> AbstractContextManager[None]:
         """Return a bfloat16 autocast context if the run uses mixed precision. Local."""
-        if self.config.train.precision != "bfloat16":
+        if self.config.train.precision_on(self.device.type) != "bfloat16":
             return contextlib.nullcontext()
         return torch.autocast(self.device.type, torch.bfloat16)
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from hpctrain.transport.half_allreduce import HALF_DTYPES, CpuBucketAllreduce, WireDtype
-from hpctrain.transport.pinned_memory import empty_host_buffer
+from hpctrain.transport.pinned_memory import lasting_host_buffer
 
 
 class HostStagedBucket(Protocol):
@@ -57,7 +57,7 @@ class GpuToHostBucketCopier:
         cast, host = self._buffers.get(index, (None, None))
         if host is None or host.shape != bucket.shape or host.dtype != wire:
             cast = None if wire == bucket.dtype else torch.empty_like(bucket, dtype=wire)
-            host = empty_host_buffer(bucket.shape, wire, bucket.device)
+            host = lasting_host_buffer(bucket.shape, wire, bucket.device)
             self._buffers[index] = cast, host
         return _CudaGradientBucket(bucket, cast, host, self._stream)
 

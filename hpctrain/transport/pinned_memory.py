@@ -2,16 +2,50 @@
 
 from __future__ import annotations
 
+import math
+import mmap
+import os
+import weakref
 from collections.abc import Generator, Sequence
+from contextlib import suppress
 
 import numpy as np
 import torch
 from torch import Tensor
 
+_MIN_EXACT_BYTES = 1 << 18
+_PORTABLE = 1
+"""The flag of `cudaHostRegister` that pins memory for all GPUs."""
+
 
 def empty_host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Allocate an uninitialized host tensor, which is pinned if `device` is a GPU."""
     return torch.empty(tuple(shape), dtype=dtype, pin_memory=device.type == "cuda", device="cpu")
+
+
+def lasting_host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate like `empty_host_buffer`, but slowly and with the exact size, for many steps.
+
+    Torch's allocator rounds pinned memory up to a power of two, and never returns it.
+    """
+    nbytes = math.prod(shape) * dtype.itemsize
+    if device.type != "cuda" or nbytes < _MIN_EXACT_BYTES:
+        return empty_host_buffer(shape, dtype, device)
+    pages = mmap.mmap(-1, nbytes)  # Registered ranges must not share a page.
+    memory = np.frombuffer(pages, np.uint8)
+    address = memory.ctypes.data
+    with torch.cuda.device(device):
+        torch.cuda.check_error(torch.cuda.cudart().cudaHostRegister(address, nbytes, _PORTABLE))
+    weakref.finalize(memory, _unpin, pages, address, device, os.getpid()).atexit = False
+    return torch.from_numpy(memory).view(dtype).view(tuple(shape))
+
+
+def _unpin(pages: mmap.mmap, address: int, device: torch.device, owner_pid: int) -> None:
+    """Unregister `pages` once their copies are done. The argument keeps them mapped until then."""
+    if os.getpid() == owner_pid:  # A forked data worker cannot call CUDA.
+        with suppress(RuntimeError), torch.cuda.device(device):  # The step reports a failed GPU.
+            torch.cuda.synchronize(device)
+            torch.cuda.cudart().cudaHostUnregister(address)
 
 
 def pinned_copy(values: Tensor, device: torch.device) -> Tensor:

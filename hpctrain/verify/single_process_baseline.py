@@ -97,15 +97,13 @@ def _fork_script_replays(
 ) -> list[TrainingTrace]:
     """Rerun the script in one forked process per entry of `names`, and return their recordings.
 
-    Each process trains on the samples that the listed ranks had in the distributed run.
+    Each process trains on the samples that the listed ranks had in the distributed run. They
+    run one after the other, because all take the first GPU, which may have room for only one.
     """
-    children = []
     for name, ranks in names.items():
         child = os.fork()
         if child == 0:
             _replay_script_and_exit(folder, name, ranks, limit_s, argv)
-        children.append(child)
-    for child in children:
         os.waitpid(child, 0)
     return [_read_trace(folder / name) for name in names]
 

@@ -39,6 +39,7 @@ from hpctrain.custom_loop.grad_sync.gradient_reducer import GradientReducer
 from hpctrain.params.dtensor import is_dtensor
 from tests.support.fake_gpu_streams import (
     GPU,
+    REGISTERED,
     Clock,
     FakeEvent,
     FakeStream,
@@ -79,6 +80,8 @@ class FakeGpu:
         self._engine = torch.autograd.Variable._execution_engine
         self.pinned = 0
         """Number of pinned host allocations."""
+        self.autocasts = 0
+        """Number of blocks that have enabled autocast on the GPU."""
         self.strays: set[str] = set()
         """Code locations at which threads created a context on another GPU."""
         self._free_at = 0.0
@@ -175,6 +178,12 @@ class FakeGpu:
         """Simulate a CUDA call, and note if this thread has not chosen any GPU for it."""
         if getattr(self._local, "device", GPU.index) is None:
             self.check_device(None)
+
+    def register_host_memory(self, address: int, nbytes: int, flags: int) -> int:
+        self.check_device(None)
+        self.pinned += 1
+        REGISTERED[address] = nbytes
+        return 0
 
     def run_backward(self, *args: Any, **kwargs: Any) -> Any:
         """Run a backward pass in a separate thread, as torch does for a GPU."""
@@ -509,6 +518,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Ite
     gpu = FakeGpu()
     run, start, outside = threading.Thread.run, threading.Thread.start, threading.current_thread()
     origins = {}
+    matmul_precision = torch.get_float32_matmul_precision()
 
     def start_tracked(thread: threading.Thread) -> None:
         host = Host(dict(gpu.host.clock)) if thread.name.startswith("rank-") else gpu.host
@@ -539,6 +549,11 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Ite
         "get_rng_state": lambda *_: torch.zeros(16, dtype=torch.uint8),
         "set_rng_state": lambda *_: None,
         "manual_seed_all": lambda _: None,
+        "check_error": lambda _: None,
+        "cudart": lambda: SimpleNamespace(
+            cudaHostRegister=gpu.register_host_memory,
+            cudaHostUnregister=lambda address: REGISTERED.pop(address, None),
+        ),
     }
     group = torch.optim.Optimizer._group_tensors_by_device_and_dtype
 
@@ -558,7 +573,17 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Ite
             alias.untyped_storage().memory = find_memory(tensor)
         return alias
 
+    class Autocast(torch.autocast):
+        """Counts autocast on the GPU and leaves it off, since the values are the CPU's."""
+
+        def __init__(self, device_type, dtype=None, enabled=True, cache_enabled=None):
+            if device_type == "cuda" and enabled:
+                gpu.autocasts += 1
+                enabled = False
+            super().__init__(device_type, dtype, enabled, cache_enabled)
+
     with monkeypatch.context() as patch:
+        patch.setattr(torch, "autocast", Autocast)
         for name, value in stubs.items():
             patch.setattr(torch.cuda, name, value)
         patch.setattr(
@@ -589,4 +614,8 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Ite
                 yield gpu
             assert not gpu.strays, f"contexts on another rank's GPU, opened by {gpu.strays}"
         finally:
+            REGISTERED.clear()
+            # Ranks that are threads restore each other's setting.
+            if torch.get_float32_matmul_precision() != matmul_precision:
+                torch.set_float32_matmul_precision(matmul_precision)
             torch.__future__.set_overwrite_module_params_on_conversion(False)

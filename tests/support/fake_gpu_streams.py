@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 Clock = dict["FakeStream", int]
 GPU = torch.device("cuda", 0)
+REGISTERED: dict[int, int] = {}
+"""The size of each range that `cudaHostRegister` has pinned, by its address."""
 _LOCK = threading.RLock()
 
 
@@ -45,8 +47,14 @@ def find_memory(tensor: Tensor) -> Memory | None:
     """Return the history of a tensor's storage; None if it has no plain storage."""
     if hasattr(tensor, "__tensor_flatten__") or not torch._C._has_storage(tensor):
         return None
-    attributes = vars(tensor.untyped_storage())
-    return attributes.get("memory") or attributes.setdefault("memory", Memory())
+    storage = tensor.untyped_storage()
+    attributes = vars(storage)
+    if "memory" not in attributes:
+        is_registered = (
+            bool(REGISTERED) and not storage.resizable() and storage.data_ptr() in REGISTERED
+        )
+        attributes.setdefault("memory", Memory(is_registered))
+    return attributes["memory"]
 
 
 def is_pinned(tensor: Tensor) -> bool:

@@ -7,6 +7,7 @@ import io
 import os
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Literal
@@ -27,6 +28,7 @@ from hpctrain.analysis.predict.trained_model import (
 )
 from hpctrain.atomic_file import replace_atomically
 from hpctrain.config.loader import load_config
+from hpctrain.control.device_setup import apply_tf32
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns, TextTable
 from hpctrain.errors import DataError, UsageError
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs, to_original_units
@@ -172,14 +174,19 @@ def _predict_batches(
 ) -> Iterator[_Result]:
     """Yield each batch with its predictions, which a GPU computes if the run may use one."""
     device = "cuda" if model.run.train.device != "cpu" and torch.cuda.is_available() else "cpu"
-    if model.run.lora:  # With a bfloat16 base, a prediction would depend on the rest of its batch.
+    precision = model.run.train.precision_on(device) if device == "cuda" else "pytorch"
+    is_mixed = precision == "bfloat16"
+    # With a bfloat16 base, a prediction depends slightly on the rest of its batch.
+    if model.run.lora and not is_mixed:
         model.module.to(getattr(torch, model.run.train.dtype))
     model.module.to(device)
     is_empty = True
     for batch in batches:
         if batch.keys:
             is_empty = False
-            values, probabilities = _predict(model, batch, device, texts)
+            autocast = torch.autocast(device, torch.bfloat16) if is_mixed else nullcontext()
+            with apply_tf32(precision), autocast:
+                values, probabilities = _predict(model, batch, device, texts)
             if batch.arrays and batch.unusable:
                 values[list(batch.unusable)] = NO_CLASS if values.dtype.kind == "i" else np.nan
             yield batch, values, probabilities
@@ -244,7 +251,8 @@ def _forward(model: TrainedModel, inputs: Tensor) -> Tensor:
             "the model does not return one tensor with a row for each sample; in Python, "
             "hpctrain.load(RUN) returns the model"
         )
-    return outputs.detach().cpu().resolve_conj()
+    outputs = outputs.detach().cpu().resolve_conj()
+    return outputs.float() if outputs.dtype == torch.bfloat16 else outputs
 
 
 def _make_columns(model: TrainedModel, result: _Result) -> dict[str, list[Any]]:

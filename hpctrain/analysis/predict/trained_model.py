@@ -29,6 +29,7 @@ from hpctrain.runs.data_description import DATA_FILE, DataDescription, read_data
 from hpctrain.runs.find_runs import suggest_nearby_runs
 from hpctrain.runs.model_export import MODEL_FILE, check_is_final, read_model_tensors
 from hpctrain.runs.saved_model import SavedModel
+from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import read_status
 from hpctrain.runs.status_text import is_custom_loop_run
 from hpctrain.trainer.trainer_builder import load_data
@@ -112,7 +113,8 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
             "the trained one. `hpctrain export` writes the last model with it. To use its initial "
             "value, pass --no-check, or check=False in Python"
         )
-    return TrainedModel(run, data, module)
+    ranks = read_json_object(folder / "env.json").get("ranks") or 1
+    return TrainedModel(run.with_fitting_eval_batch(ranks, data.spec.sample_values), data, module)
 
 
 def _without_hub(run: Run, folder: Path) -> ModelConfig:

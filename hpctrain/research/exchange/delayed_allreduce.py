@@ -29,7 +29,7 @@ from hpctrain.exchange.base import Exchange
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import AsyncOpHandle, Communicator
-from hpctrain.transport.pinned_memory import empty_host_buffer
+from hpctrain.transport.pinned_memory import lasting_host_buffer
 
 
 class DelayedAllreduceExchange(Exchange):
@@ -97,7 +97,7 @@ class DelayedAllreduceExchange(Exchange):
         if self._free_buffers:
             sum_P = self._free_buffers.pop()
         else:
-            sum_P = empty_host_buffer(grads_P.shape, grads_P.dtype, grads_P.device)
+            sum_P = lasting_host_buffer(grads_P.shape, grads_P.dtype, grads_P.device)
         sum_P.copy_(grads_P)
         self._in_flight.append((sum_P, self._comm.iallreduce(sum_P.numpy())))
         self._unused.append(unreached)
@@ -120,7 +120,7 @@ class DelayedAllreduceExchange(Exchange):
             sums = dict(zip(old.parameters, old.views(old_P), strict=True))
             for position in unused:
                 del sums[old.parameters[position]]
-            sum_P = empty_host_buffer(flat.grads_P.shape, flat.grads_P.dtype, flat.grads_P.device)
+            sum_P = lasting_host_buffer(flat.grads_P.shape, flat.grads_P.dtype, flat.grads_P.device)
             for parameter, view in zip(flat.parameters, flat.views(sum_P), strict=True):
                 view[...] = sums.get(parameter, 0)
             self._in_flight.append((sum_P, None))

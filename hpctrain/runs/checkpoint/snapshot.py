@@ -17,6 +17,7 @@ from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.checkpoint.manifest import REPLICATED_FILE, STATE_FILE, STATE_VERSION, VERSION
 from hpctrain.runs.checkpoint.tensor_writer import write_safetensors
 from hpctrain.state import Counter, Placed, State
+from hpctrain.transport.pinned_memory import lasting_host_buffer
 
 _SUMMABLE = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int32, torch.int64)
 
@@ -146,9 +147,7 @@ def _allocate_host_buffer(tensor: torch.Tensor) -> torch.Tensor:
         return empty_vector(tensor.numel(), tensor.dtype, tensor.device).view(tensor.shape)
     # Pinning memory opens a context on the current GPU, which the script may not have set.
     with torch.cuda.device(tensor.device) if tensor.is_cuda else nullcontext():
-        return torch.empty(
-            tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda
-        )
+        return lasting_host_buffer(tensor.shape, tensor.dtype, tensor.device)
 
 
 def check_tensor_reshardable(key: str, placed: Placed) -> None:

@@ -74,7 +74,7 @@ def test_the_built_in_configuration_is_valid_and_has_the_auto_backend():
 )
 def test_the_horovod_default_saved_by_release_0_1_0_is_read_as_auto(write, header, key, meant):
     text = config_to_toml(load_config(write(MINIMAL), ["exchange.dense_backend=horovod"]).run)
-    text = header + text.replace('precision = "float32"', key)
+    text = header + text.replace('precision = "auto"', key)
     assert load_config(write(text)).run.exchange.dense_backend == "horovod"  # a person's own file
     write("{}", "env.json")
     assert load_config(write(text, "config.toml")).run.exchange.dense_backend == meant
