@@ -37,5 +37,6 @@ def check_host_memory(bench: GpuBenchmark) -> None:
         good &= tiny or all(copy.is_pinned() for copy, _ in pairs)
         del snapshot, pairs
     growth = max(growths)
-    text = f"the host memory grows by {growth:.2f} times the checkpoint's size"
-    bench.record_result("", growth, text, good=good and (tiny or growth <= MAX_GROWTH))
+    good &= tiny or growth <= MAX_GROWTH
+    text = f"{'ok' if good else 'WRONG'}: the host memory grows by {growth:.2f} times the size"
+    bench.record_result("", growth, text, good=good)

@@ -54,7 +54,7 @@ def text(tmp_path):
 def configure(data, **keys):
     TF32.clear()
     sections = {"data": data, "model": {"kind": f"{__name__}:Watched"}, "lr": {"base": 1e-4}}
-    sections |= {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "period": 1}]}
+    sections |= {"exchange": {"kind": "none"}, "sync": [{"kind": "average", "every": 1}]}
     keys = {"steps": 1, "device": "auto", "share_gpus": True} | keys
     return TREE | sections | {"batch": {"batch_global": 8}, "train": keys}
 
@@ -133,7 +133,7 @@ def test_a_run_in_bfloat16_uses_float32_only_on_cpus(text, tmp_path, monkeypatch
     folder = tmp_path / "run"
     with one_gpu(monkeypatch):
         train(configure(text), folder)
-    loaded = load_config(folder / "config.toml")
+    loaded = load_config(folder / "config.toml", ["sync=[]", "exchange={kind='dense'}"])
     run_threads(1, lambda comm: evaluate_checkpoint(loaded, ProcessGroupInfo(comm), folder))
     train(configure(text, steps=2), folder, resume="auto")
     assert (False, False) in TF32
