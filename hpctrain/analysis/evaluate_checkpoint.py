@@ -63,18 +63,16 @@ def evaluate_checkpoint(
         loaded = replace(loaded, run=with_saved_class_labels(loaded.run, folder))
     options = TrainCommandOptions(dry_run=True, checkpoint=ckpt.path)
     with build_or_resume_trainer(loaded, world, options) as trainer:
-        ctx = trainer.ctx
         try:
-            ctx.flat.load_state(restore.load_model_from_checkpoint(ckpt.path))
+            trainer.ctx.flat.load_state(restore.load_model_from_checkpoint(ckpt.path))
         except ConfigError as error:
             raise ConfigError(f"{ckpt.path}: {error}") from None
         if best:  # The checkpoint has still told how the model is built, and on which data.
-            load_saved_state(checkpoint, ctx.flat.module, SavedModel.read(source))
-        check_evaluated_data(ctx, ckpt.path, ckpt.step)
-        # A training pass is a share of the batch on the checkpoint's ranks, which may be more.
-        ctx.config = ctx.config.with_fitting_eval_batch(ckpt.size, ctx.spec.sample_values)
-        with torch.no_grad(), ctx.eval_weights.use_averaged_weights():
+            load_saved_state(checkpoint, trainer.ctx.flat.module, SavedModel.read(source))
+        check_evaluated_data(trainer.ctx, ckpt.path, ckpt.step)
+        trainer.ctx.training_ranks = ckpt.size
+        with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
             built_in, details, custom = trainer.evaluator.measure()
         results = built_in | details | custom
-        n_samples = len(ctx.data.test) - int(details.get(UNREADABLE, 0))
+        n_samples = len(trainer.ctx.data.test) - int(details.get(UNREADABLE, 0))
         return EvaluationResult(str(source), step, n_samples, results)

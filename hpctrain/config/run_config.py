@@ -201,8 +201,8 @@ class Run(Table):
             self._check_startup_requirements()
         return self
 
-    def with_fitting_eval_batch(self, ranks: int, sample_values: int) -> Run:
-        """Return a copy whose default `evaluate.batch` fits where training on `ranks` ranks does.
+    def eval_batch(self, ranks: int, sample_values: int) -> int:
+        """Return `evaluate.batch`, whose default shrinks to a training pass on `ranks` ranks.
 
         The activations of a pass can be far larger than its `sample_values`, as logits are.
         """
@@ -211,8 +211,7 @@ class Run(Table):
         if self.evaluate.has_default_batch and self.model.kind not in ("logistic", "mlp"):
             share = math.ceil(self.batch.batch_global / ranks)
             size = min(size, share, self.batch.micro_batch or share)
-        evaluate = self.evaluate.model_copy(update={"batch": size})
-        return self.model_copy(update={"evaluate": evaluate})
+        return size
 
     def depends_on_detected_hardware(self) -> bool:
         """Return True if ranks are grouped by switch or NUMA domain, known only inside a job."""

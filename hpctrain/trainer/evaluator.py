@@ -224,11 +224,13 @@ def validation_batches(
     """
     samples = ctx.data.test
     never_single = ctx.eval_needs_two_samples
-    fitted = ctx.config.with_fitting_eval_batch(ctx.comm.size, ctx.spec.sample_values)
-    batch_size = min(batch_size, fitted.evaluate.batch)
+    batch_size = min(batch_size, ctx.config.eval_batch(ctx.training_ranks, ctx.spec.sample_values))
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
+    has_shrunk = batch_size < ctx.config.evaluate.batch
+    if has_shrunk and ranges and hasattr(ctx.flat.module, "per_sample_loss"):
+        ranges = np.array_split(np.concatenate(ranges), len(ranges))  # It may fail on a small rest.
     # A metrics function gets the samples in their order.
     if isinstance(samples, TextSamples) and ranges and not ctx.config.evaluate.metrics:
         ranges = samples.sort_by_length(ranges)

@@ -99,6 +99,8 @@ class TrainingContext:
     ) -> None:
         self.config = config
         self.comm = comm
+        self.training_ranks = comm.size
+        """The ranks that share a training batch; for `hpctrain evaluate`, the checkpoint's."""
         self.data = data
         self.rng = rng
         self.spec = data.spec

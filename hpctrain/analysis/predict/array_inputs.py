@@ -125,7 +125,7 @@ class ArrayInputs:
                 array.steps.keeps_integers = dtype.kind == "i"
             targets = self._open("targets", files) if config.predict_change else None
             self._report_missing_history()
-            size = self._model.run.evaluate.batch
+            size = self._model.batch_size
             for start in range(0, self.n_rows, size):
                 rows = self.find_rows(np.arange(start, min(start + size, self.n_rows)))
                 # The first rows are replaced by one that can be read. Their result is discarded.

@@ -82,7 +82,7 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
     if not path.exists():
         raise DataError(f"{path}: there is no such file or folder")
     if isinstance(config, ImageFolder):
-        return _read_images(config, path, model.run.evaluate.batch)
+        return _read_images(config, path, model.batch_size)
     return _read_table(config, path, model.data, [*map(to_unicode_nfc, keep)])
 
 

@@ -204,7 +204,7 @@ def _predict(
     if texts:
         outputs = texts.compute_logits(batch, spec.n_outputs, device)
     else:
-        parts = batch.inputs.split(model.run.evaluate.batch)
+        parts = batch.inputs.split(model.batch_size)
         outputs = torch.cat([_forward(model, part.to(device)) for part in parts])
     if spec.task in ("regression", "own"):
         return _restore_targets(model, outputs, batch.last_targets).numpy(), None

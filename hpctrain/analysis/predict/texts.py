@@ -40,7 +40,7 @@ class TextPredictor:
         assert isinstance(run.data, TextTable)
         self._config = run.data
         self._module: Any = model.module
-        self._max_rows = run.evaluate.batch
+        self._max_rows = model.batch_size
         self._max_new_tokens = max_new_tokens or DEFAULT_NEW_TOKENS
         self._tokenizer, self._form = prepare_tokenizer(
             run.data,

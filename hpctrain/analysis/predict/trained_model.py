@@ -44,6 +44,8 @@ class TrainedModel:
     run: Run
     data: DataDescription
     module: nn.Module
+    batch_size: int
+    """The most samples of a forward pass."""
 
 
 def load(
@@ -114,7 +116,7 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
             "value, pass --no-check, or check=False in Python"
         )
     ranks = read_json_object(folder / "env.json").get("ranks") or 1
-    return TrainedModel(run.with_fitting_eval_batch(ranks, data.spec.sample_values), data, module)
+    return TrainedModel(run, data, module, run.eval_batch(ranks, data.spec.sample_values))
 
 
 def _without_hub(run: Run, folder: Path) -> ModelConfig:
