@@ -70,7 +70,7 @@ def evaluate_checkpoint(
         if best:  # The checkpoint has still told how the model is built, and on which data.
             load_saved_state(checkpoint, trainer.ctx.flat.module, SavedModel.read(source))
         check_evaluated_data(trainer.ctx, ckpt.path, ckpt.step)
-        trainer.ctx.training_ranks = ckpt.size
+        trainer.ctx.evaluated_ranks = ckpt.size
         with torch.no_grad(), trainer.ctx.eval_weights.use_averaged_weights():
             built_in, details, custom = trainer.evaluator.measure()
         results = built_in | details | custom

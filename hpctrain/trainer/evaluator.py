@@ -224,7 +224,8 @@ def validation_batches(
     """
     samples = ctx.data.test
     never_single = ctx.eval_needs_two_samples
-    batch_size = min(batch_size, ctx.config.eval_batch(ctx.training_ranks, ctx.spec.sample_values))
+    training_ranks = ctx.evaluated_ranks or ctx.comm.size
+    batch_size = min(batch_size, ctx.config.eval_batch(training_ranks, ctx.spec.sample_values))
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )

@@ -87,6 +87,9 @@ class TrainingContext:
         run_manager: Owns the run folder, the checkpoints and the stop requests.
     """
 
+    evaluated_ranks: int | None = None
+    """For `hpctrain evaluate`, the number of ranks that have trained the checkpoint."""
+
     def __init__(
         self,
         config: Run,
@@ -99,8 +102,6 @@ class TrainingContext:
     ) -> None:
         self.config = config
         self.comm = comm
-        self.training_ranks = comm.size
-        """The ranks that share a training batch; for `hpctrain evaluate`, the checkpoint's."""
         self.data = data
         self.rng = rng
         self.spec = data.spec
