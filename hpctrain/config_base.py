@@ -197,9 +197,8 @@ class Evaluate(Table):
     """
     keep_best: str = ""
     """Save the model with the best validation metric as best.safetensors: the smallest "loss" or
-    "rmse", or the largest "accuracy", value of `metrics` or entry of the model's
-    `per_sample_loss`. A leading minus, as in "-mae", selects the smallest value. A new run is
-    refused if the name of an error, such as "mae" or "val_loss", lacks it.
+    "rmse", or the largest "accuracy". A value of `metrics` or an entry of the model's
+    `per_sample_loss` needs a sign: "-mae" selects the smallest value, and "+f1" the largest.
     """
     patience: int = Field(default=0, ge=0)
     """Early stopping: end the run after this many evaluations without improvement; 0 = never."""
@@ -216,7 +215,9 @@ class Evaluate(Table):
             )
         if self.target is not None and not self.keep_best:
             raise ValueError('target needs keep_best, such as "accuracy", to name its metric')
-        if self.keep_best == "accuracy" and not 0 <= (self.target or 0) <= 1:
+        if self.keep_best in ("+loss", "+rmse"):
+            raise ValueError(f'keep_best = "{self.keep_best}" is the worst model; drop the plus')
+        if self.keep_best in ("accuracy", "+accuracy") and not 0 <= (self.target or 0) <= 1:
             raise ValueError(f"target = {self.target:g} is no accuracy; give a fraction up to 1")
         return self
 

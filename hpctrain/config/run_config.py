@@ -257,9 +257,9 @@ class Run(Table):
                 "data.drop_last needs ranks that reach the end of an epoch together, and a "
                 "[[sync]] rule lets them run asynchronously: drop one of the two"
             )
-        best = self.evaluate.keep_best  # a leading "-" means that lower is better
+        best = self.evaluate.keep_best
         has_own_metrics = self.evaluate.metrics or isinstance(self.model, CustomModel)
-        if not has_own_metrics and best.removeprefix("-") not in ("", *_EVAL_METRICS):
+        if not has_own_metrics and best.lstrip("+-") not in ("", *_EVAL_METRICS):
             raise ValueError(
                 f'evaluate.keep_best = "{best}": an evaluation gives {", ".join(_EVAL_METRICS)}; '
                 "other metrics need a function in evaluate.metrics"

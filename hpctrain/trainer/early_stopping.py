@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -19,16 +18,8 @@ from hpctrain.state import Counter
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.shared_errors import run_on_rank_zero
 
-_KNOWN_DIRECTIONS = ("", "loss", "-loss", "rmse", "-rmse", "accuracy")
-"""The values of `evaluate.keep_best` for which it is known whether higher or lower is better."""
-_ERROR_WORDS = frozenset(
-    {"loss", "error", "mae", "mape", "mse", "rmse", "nll", "crps", "perplexity", "ppl", "wer"}
-)
-"""A metric whose name ends with one of these is better if it is lower."""
-_FRECHET_DISTANCE = re.compile("((val|valid|validation|eval|test) )?fid")
-"""After another word, as in "state_fid", the name may stand for a fidelity."""
-_REVERSING_WORD = re.compile("neg|minus|inv|skill|gain|improv|reduc|delta|^1$")
-"""Such a word may turn an error into a score, as in "neg_mae"."""
+_BUILT_IN_METRICS = ("loss", "rmse", "accuracy")
+"""The metrics of which it is known whether a higher or a lower value is better."""
 
 
 class EarlyStopping:
@@ -38,10 +29,11 @@ class EarlyStopping:
     """
 
     def __init__(self, config: Evaluate) -> None:
-        self.metric = self._configured_metric = config.keep_best
-        """The value of `evaluate.keep_best` at the last evaluation, which checkpoints store."""
-        self._name = config.keep_best.removeprefix("-")
-        lower_is_better = config.keep_best in ("loss", "rmse") or config.keep_best.startswith("-")
+        self.metric = self._configured_metric = config.keep_best.removeprefix("+")
+        """`evaluate.keep_best` at the last evaluation, without a plus, as checkpoints store it."""
+        self._name = self.metric.removeprefix("-")
+        self._has_sign = config.keep_best != self._name
+        lower_is_better = self.metric in ("loss", "rmse") or self.metric.startswith("-")
         self._sign = -1.0 if lower_is_better else 1.0
         """The metric times this sign is its score, for which higher is always better."""
         self._patience = config.patience
@@ -54,12 +46,6 @@ class EarlyStopping:
         """The number of evaluations without improvement."""
         self._last_eval_step = -1
         """The step of the last evaluation, which a resumed run may repeat."""
-        self._lowest: tuple[float, float] | None = None
-        """The lowest validation loss so far, and the lowest value of the metric times its sign."""
-        self._contradicts_loss = False
-        """True if an evaluation since the best one had the lowest loss and the worst metric."""
-        self._has_warned = False
-        self._is_first_evaluation = False
 
     @property
     def goal(self) -> str:
@@ -85,20 +71,16 @@ class EarlyStopping:
             )
 
     def check_direction(self, *, is_new_run: bool) -> None:
-        """Raise ConfigError if the highest value of an error would count as the best. Local.
+        """Raise ConfigError if a custom metric has no sign. Local.
 
-        A resumed run may keep the metric that it has tracked so far.
+        A resumed run keeps the direction in which it has tracked the metric so far.
         """
         is_kept = not is_new_run and self.metric == self._configured_metric
-        words = re.findall("[a-z0-9]+", self._name.lower())
-        is_error = bool(words) and words[-1] in _ERROR_WORDS
-        is_error |= bool(_FRECHET_DISTANCE.fullmatch(" ".join(words)))
-        if is_kept or self._sign < 0 or not is_error or any(map(_REVERSING_WORD.match, words)):
+        if not self._name or self._has_sign or self._name in _BUILT_IN_METRICS or is_kept:
             return
         raise ConfigError(
-            f'evaluate.keep_best = "{self._name}" would keep the model with {self.goal}, which is '
-            f'the worst. Write keep_best = "-{self._name}", or rename the metric if a higher value '
-            "is better"
+            f'evaluate.keep_best = "{self._name}" does not say which value is the best. Write '
+            f'"-{self._name}" if a lower value is better, or "+{self._name}" if a higher one is'
         )
 
     def update_best_metric(self, results: Mapping[str, float], step: int) -> bool:
@@ -112,7 +94,7 @@ class EarlyStopping:
         self.check_metric_exists(results)
         value = results[self._name]
         if step != self._last_eval_step:
-            self._count_evaluation(value, results["loss"], step)
+            self._count_evaluation(value, step)
         elif step != self.step:  # a resumed run has repeated an evaluation that was not the best
             return False
         beats_file = not self.saved or self._sign * value > self._sign * self.saved["value"]
@@ -122,61 +104,22 @@ class EarlyStopping:
             return True
         return False
 
-    def _count_evaluation(self, value: float, loss: float, step: int) -> None:
-        self._is_first_evaluation = self.value is None
+    def _count_evaluation(self, value: float, step: int) -> None:
         self._last_eval_step = step
         self.metric = self._configured_metric
-        self._compare_with_loss(loss, self._sign * value)
         better = self.value is None or self._sign * value > self._sign * self.value
         if better and math.isfinite(value):
             self.value = value
             self.step = step
             self.evals_since_best = 0
-            self._contradicts_loss = False
         else:
             self.evals_since_best += 1
-
-    def _compare_with_loss(self, loss: float, score: float) -> None:
-        """Record if this evaluation has both the lowest loss and the worst metric so far."""
-        both_are_finite = math.isfinite(loss + score)
-        if self.metric in _KNOWN_DIRECTIONS or not both_are_finite:
-            return
-        lowest_loss, lowest_score = self._lowest or (loss, score)
-        if loss < lowest_loss and score < lowest_score:
-            self._contradicts_loss = True
-        self._lowest = min(loss, lowest_loss), min(score, lowest_score)
-
-    def pop_direction_warning(self, *, is_last: bool) -> str:
-        """Return a warning, once, if the sign of `keep_best` seems to be wrong; else "". Local.
-
-        A single evaluation without improvement may be noise, so it triggers the warning only if it
-        is the run's last evaluation (`is_last`).
-        """
-        other, sign = ("lower", "-") if self._sign > 0 else ("higher", "")
-        has_known_direction = self.metric in _KNOWN_DIRECTIONS
-        if self._is_first_evaluation and self._has_reached_target() and not has_known_direction:
-            return (
-                f"the first evaluation has reached evaluate.target already, as {self.goal} counts. "
-                f'If {other} is better, write keep_best = "{sign}{self._name}"'
-            )
-        is_persistent = is_last or self.evals_since_best > 1
-        if self._has_warned or not (self._contradicts_loss and is_persistent):
-            return ""
-        self._has_warned = True
-        stops = ", and early stopping counts from there" if self._patience else ""
-        return (
-            f'evaluate.keep_best = "{self.metric}" keeps {self.goal}, but {self._name} gets '
-            f"{other} while the validation loss falls. {BEST_MODEL_FILE} is still the model of "
-            f'step {self.step}{stops}. If {other} is better, write keep_best = "{sign}{self._name}"'
-        )
 
     def state_dict(self) -> dict[str, Counter]:
         """Return the counters for a checkpoint. Local."""
         counters: dict[str, Counter] = {"keep_best": self.metric}
         if self.value is not None:
             counters |= self.best_metric_log_fields() | {"last_eval_step": self._last_eval_step}
-        if self._lowest:
-            counters["lowest_loss"], counters["lowest_score"] = self._lowest
         return counters
 
     def load_state_dict(self, counters: Mapping[str, Any]) -> None:
@@ -184,8 +127,6 @@ class EarlyStopping:
         self.metric = counters.get("keep_best", self.metric)
         if self.metric != self._configured_metric:
             return
-        if "lowest_loss" in counters:
-            self._lowest = counters["lowest_loss"], counters["lowest_score"]
         self._restore_best(counters, counters.get("last_eval_step", -1))
 
     def _restore_best(self, fields: Mapping[str, Any], eval_step: int) -> None:

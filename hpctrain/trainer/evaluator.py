@@ -102,8 +102,6 @@ class Evaluator:
                 f"{details[UNREADABLE]:,} of {len(ctx.data.test):,} validation images cannot "
                 "be read, and are left out. The logs of the ranks name them",
             )
-        if warning := stopping.pop_direction_warning(is_last=is_last):
-            ctx.logger.warn(ctx.clock, warning)
 
     def measure(self) -> tuple[dict[str, float], dict[str, float], dict[str, float]]:
         """Return the built-in metrics, their details, and custom metrics. Collective.

@@ -27,7 +27,7 @@ def run_validation_sanity_check(
 
     Raises:
         ConfigError: Batch normalization would get a single sample, or [evaluate] names a metric
-            that does not exist, or would keep the worst model.
+            that does not exist, or whose direction is unknown.
     """
     _check_batchnorm_batch_size(ctx)
     module = ctx.flat.module

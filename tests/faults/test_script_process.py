@@ -75,6 +75,7 @@ def test_the_run_state_matches_the_exit_code_of_the_script(command, ending, expe
         ("main(); raise type('Failure', (SystemExit,), {})(3)", 3),
         ("import typer; typer.run(lambda: main() or typer.Context.abort(None))", 1),
         ("try: sys.exit(main() or 3)\nexcept SystemExit as error: error.code", 0),
+        ("main(); atexit.register(lambda: sys.exit(3))", 0),
         ("import threading; main(); threading.Thread(target=sys.exit, args=[3]).start()", 0),
     ],
 )

@@ -54,7 +54,7 @@ def error(outputs, targets):
     return {"distance": (outputs - targets).abs().mean()}
 
 
-WORSENING = BEST | {"metrics": error, "keep_best": "distance"}
+WORSENING = BEST | {"metrics": error, "keep_best": "+distance"}
 """The highest distance counts as the best, so the first evaluation stays the best."""
 
 

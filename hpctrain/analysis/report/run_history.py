@@ -77,7 +77,7 @@ class RunHistory:
         if not self.settings:
             return ""
         latest = list(self.settings.values())[-1]
-        return str(latest.get("evaluate.keep_best", ""))
+        return str(latest.get("evaluate.keep_best", "")).removeprefix("+")
 
     @property
     def metrics(self) -> list[str]:

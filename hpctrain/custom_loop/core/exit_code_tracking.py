@@ -1,7 +1,7 @@
 """Records the exit code of a script, which Python does not pass to atexit handlers.
 
-Python has no hook for an uncaught `SystemExit`. It only reads the exception's `code` before it runs
-those handlers, so this module watches that attribute.
+From Python 3.12 on, `sys.monitoring` reports an uncaught `SystemExit`. Earlier versions only read
+the exception's `code` before they run those handlers, so this module watches that attribute there.
 """
 
 from __future__ import annotations
@@ -46,27 +46,44 @@ class _BuiltinFunction(ctypes.Structure):
     )
 
 
-def patch_exit_to_record_code() -> None:
+@cache
+def record_exit_codes() -> None:
     """Record the code of the `SystemExit` that ends this process, wherever it is raised."""
-    _watch_code_attribute()
-    if sys.version_info < (3, 12):
+    if sys.version_info >= (3, 12):
+        monitoring = sys.monitoring
+        tool = 3 if monitoring.get_tool(4) else 4  # the two numbers that Python does not reserve
+        monitoring.use_tool_id(tool, "hpctrain")
+        monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _on_unwind)
+        monitoring.set_events(tool, monitoring.events.PY_UNWIND)
+    else:
+        _watch_code_attribute()
         # There, `sys.exit` creates no exception object unless a handler needs one.
         _redirect_builtin(sys.exit, _raise_exit)
         sys.exit = _raise_exit
 
 
-@cache
+def _on_unwind(_code: object, _offset: int, error: BaseException) -> None:
+    """Record an exit that leaves the outermost frame, where nothing can catch it."""
+    if isinstance(error, SystemExit) and sys._getframe(1).f_back is None:
+        _record_uncaught(error)
+
+
+def _record_uncaught(request: SystemExit) -> None:
+    """Record an uncaught exit if it decides the code of the process."""
+    main = threading.main_thread()  # it is no longer alive in atexit handlers
+    # An exit from an exception hook only follows the exception, which Python has stored.
+    if threading.current_thread() is main and main.is_alive() and not hasattr(sys, "last_value"):
+        record_exit(request)
+
+
 def _watch_code_attribute() -> None:
     """Replace `SystemExit.code` with a property that notices the interpreter's own reading."""
     (attributes,) = gc.get_referents(vars(SystemExit))  # the dictionary behind the read-only view
     slot = attributes["code"]
 
     def read_code(request: SystemExit) -> object:
-        is_uncaught = sys._getframe().f_back is None  # no Python code is left that could catch it
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        # An exit from an exception hook only follows the exception, which Python has stored.
-        if is_uncaught and is_main_thread and not hasattr(sys, "last_value"):
-            record_exit(request)
+        if sys._getframe().f_back is None:  # no Python code is left that could catch it
+            _record_uncaught(request)
         return slot.__get__(request)
 
     attributes["code"] = property(read_code, slot.__set__, slot.__delete__)

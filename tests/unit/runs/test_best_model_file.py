@@ -46,7 +46,7 @@ def train(folder, resume="never", **checkpoint):
         "batch": {"batch_global": 64}, "train": {"steps": 12}, "record": {"progress": "none"},
         "checkpoint": checkpoint,
         "evaluate": {
-            "every_epochs": 0, "every_steps": 3, "metrics": "users:worse", "keep_best": "score",
+            "every_epochs": 0, "every_steps": 3, "metrics": "users:worse", "keep_best": "+score",
         },
     }  # fmt: skip
     options = TrainCommandOptions(out=folder, resume=resume)

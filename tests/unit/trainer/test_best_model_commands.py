@@ -28,7 +28,7 @@ def on_two_ranks(body):
 def test_the_best_model_is_exported_and_evaluated(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("hpctrain.trainer.entrypoint.call_on_all_ranks", on_two_ranks)
     run = tmp_path / "run"
-    evaluate = {"every_steps": 5, "metrics": f"{__name__}:untrained", "keep_best": "doubt"}
+    evaluate = {"every_steps": 5, "metrics": f"{__name__}:untrained", "keep_best": "+doubt"}
     loaded = load_config_from_dict(MLP | {"evaluate": evaluate})
     last = on_two_ranks(lambda world: run_training(world, loaded, TrainCommandOptions(out=run)))
     rows = map(json.loads, (run / "metrics.jsonl").read_text().splitlines())

@@ -141,7 +141,7 @@ def test_the_best_model_is_kept_across_a_resume(tmp_path):
 
 
 def test_a_non_finite_metric_is_recorded_but_never_counts_as_the_best(tmp_path):
-    outcome, rows = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="endless")
+    outcome, rows = train(tmp_path / "run", 2, 10, metrics="users:endless", keep_best="+endless")
     assert outcome.results["endless"] == float("inf")
     assert {line["metrics"]["endless"] for line in rows} == {None}
     assert {line["non_finite"]["metrics.endless"] for line in rows} == {"inf"}
@@ -187,7 +187,7 @@ def test_changing_the_keep_best_metric_resets_the_best_model(tmp_path):
     [
         ({"metrics": "users:scroes"}, "evaluate.metrics = .* no attribute 'scroes'"),
         ({"keep_best": "rmse"}, 'keep_best = "rmse": an evaluation gives loss, accuracy'),
-        ({"metrics": "users:mae", "keep_best": "mae"}, 'Write keep_best = "-mae"'),
+        ({"metrics": "users:mae", "keep_best": "mae"}, 'Write "-mae" if a lower value'),
     ],
 )
 def test_invalid_evaluation_settings_are_refused_before_the_first_step(evaluate, message, tmp_path):
@@ -206,7 +206,7 @@ def test_a_metric_that_returns_no_dictionary_fails_the_run_without_losing_steps(
 
 @pytest.mark.parametrize(
     ("keep_best", "patience", "goal", "step"),
-    [("cost", 0, "highest", 5), ("cost", 1, "highest", 5), ("-cost", 0, "lowest", 20)],
+    [("+cost", 0, "highest", 5), ("+cost", 1, "highest", 5), ("-cost", 0, "lowest", 20)],
 )
 def test_a_run_says_which_model_it_keeps(keep_best, patience, goal, step, tmp_path, capsys):
     keys = {"metrics": "users:cost", "keep_best": keep_best, "patience": patience}
@@ -214,67 +214,42 @@ def test_a_run_says_which_model_it_keeps(keep_best, patience, goal, step, tmp_pa
     output = "".join(capsys.readouterr())
     assert f"keeps the {goal} cost in best.safetensors" in output
     assert f"best.safetensors: step {step}, with the {goal} cost" in output
-    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "' in n["text"]]
-    assert len(warnings) == (goal == "highest")
 
 
-@pytest.mark.parametrize(
-    ("keep_best", "losses", "values", "warns"),
-    [
-        ("f1", [4, 3, 2, 1], [0.2, 0.9, 0.8, 0.7], False),
-        ("f1", [1, 2, 3, 4], [0.9, 0.8, 0.7, 0.6], False),
-        ("f1", [4, 3, 2, 1], [0.2, 0.1, 0.8, 0.9], False),
-        ("-f1", [4, 3, 2, 1], [0.2, 0.1, 0.8, 0.9], True),
-    ],
-    ids=["plateau", "overfitting", "noisy start", "wrong sign"],
-)
-def test_only_a_metric_that_opposes_the_loss_causes_a_warning(keep_best, losses, values, warns):
-    stopping = EarlyStopping(Evaluate(keep_best=keep_best))
-    text = ""
-    for step, (loss, value) in enumerate(zip(losses, values, strict=True)):
-        stopping.update_best_metric({"loss": loss, "f1": value}, step)
-        text += stopping.pop_direction_warning(is_last=step == 3)
-    assert bool(text) == text.endswith('write keep_best = "f1"') == warns
-
-
-def test_a_keep_best_metric_with_the_wrong_sign_is_reported_across_a_resume(tmp_path):
-    for steps in (6, 9):
-        train(tmp_path, 1, steps, "auto", metrics="users:cost", keep_best="cost")
-    warnings = [n for n in lines(tmp_path, "note") if 'write keep_best = "-cost"' in n["text"]]
-    assert warnings[-1]["step"] == 9
-
-
-@pytest.mark.parametrize("name", ["mae", "MSE", "val_loss", "force/rmse", "word error", "val_FID"])
-def test_keeping_the_highest_error_is_refused(name):
-    with pytest.raises(ConfigError, match=f'Write keep_best = "-{name}"'):
+@pytest.mark.parametrize("name", ["mae", "force", "cer", "f1", "val_loss", "neg_mae"])
+def test_a_custom_metric_needs_a_sign(name):
+    with pytest.raises(ConfigError, match=rf'"-{name}" if a lower value is better, or "\+{name}"'):
         EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
 
 
 @pytest.mark.parametrize(
-    "name",
+    ("name", "goal"),
     [
-        "",
-        "loss",
-        "rmse",
-        "-mae",
-        "f1",
-        "neg_mae",
-        "1 - wer",
-        "mse_skill",
-        "answer",
-        "%",
-        "state_fid",
+        ("", ""),
+        ("loss", "the lowest loss"),
+        ("rmse", "the lowest rmse"),
+        ("accuracy", "the highest accuracy"),
+        ("+accuracy", "the highest accuracy"),
+        ("-mae", "the lowest mae"),
+        ("+f1", "the highest f1"),
     ],
 )
-def test_a_score_may_resemble_an_error(name):
-    EarlyStopping(Evaluate(keep_best=name)).check_direction(is_new_run=True)
+def test_a_built_in_metric_or_a_sign_gives_the_direction(name, goal):
+    stopping = EarlyStopping(Evaluate(keep_best=name))
+    stopping.check_direction(is_new_run=True)
+    assert stopping.goal == goal
 
 
-def test_a_begun_run_keeps_its_metric_but_cannot_change_to_the_highest_error(tmp_path, monkeypatch):
+def test_a_run_that_began_without_a_sign_keeps_its_best_model(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(EarlyStopping, "check_direction", lambda *_, **__: None)
-        train(tmp_path / "kept", 1, 5, metrics="users:mae", keep_best="mae")
-    assert train(tmp_path / "kept", 1, 10, "auto", metrics="users:mae", keep_best="mae")[0].complete
-    train(tmp_path / "changed", 1, 5, metrics="users:mae", keep_best="-mae")
-    with pytest.raises(RankError, match="which is the worst"):
-        train(tmp_path / "changed", 1, 10, "auto", metrics="users:mae", keep_best="mae")
+        train(tmp_path, 1, 5, metrics="users:cost", keep_best="cost")
+    for steps, name in ((10, "cost"), (15, "+cost")):
+        _, rows = train(tmp_path, 1, steps, "auto", metrics="users:cost", keep_best=name)
+        assert (rows[-1]["step"], rows[-1]["best_step"]) == (steps, 5)
+
+
+def test_a_resume_that_drops_the_minus_is_refused(tmp_path):
+    train(tmp_path, 1, 5, metrics="users:mae", keep_best="-mae")
+    with pytest.raises(RankError, match="does not say which value is the best"):
+        train(tmp_path, 1, 10, "auto", metrics="users:mae", keep_best="mae")

@@ -231,11 +231,6 @@ def test_a_loss_that_needs_a_whole_pass_has_its_terms_logged(tmp_path):
     assert lines(tmp_path)[0]["metrics"].keys() == {"energy", "force"}
 
 
-def test_a_target_that_is_reached_at_once_questions_the_direction(tmp_path):
-    train(tmp_path, evaluate={"keep_best": "force", "target": 0.05})
-    assert sum('write keep_best = "-force"' in text for text in notes(tmp_path)) == 1
-
-
 @pytest.mark.parametrize(
     ("tables", "message"),
     [
@@ -246,6 +241,8 @@ def test_a_target_that_is_reached_at_once_questions_the_direction(tmp_path):
         ({"loss": "detached"}, "the loss has no gradient"),
         ({"model": {"kind": ReturnsTuple, "args": {}}}, "forward returned a tuple of 2 values"),
         ({"evaluate": {"keep_best": "forse"}}, "an evaluation gives loss, energy, force"),
+        ({"evaluate": {"keep_best": "force", "target": 0.05}}, 'Write "-force" if a lower'),
+        ({"evaluate": {"keep_best": "+loss"}}, "is the worst model"),
         ({"evaluate": {"target": 0.5}}, "target needs keep_best"),
         ({"evaluate": {"target": 90, "keep_best": "accuracy"}}, "give a fraction"),
         ({"data": {"drop_last": True, "partition": "shard"}}, 'drop_last needs partition = "iid"'),
