@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-
 import os
 import re
 import subprocess
@@ -106,7 +105,9 @@ def test_a_step_needs_no_variant_of_a_kernel_that_the_check_has_not_run(monkeypa
         counts, "counting_launches", lambda *given: _launching(count_launches(*given), launch)
     )
     for job in (Job(1, 192, 1001, 3, 3), Job(2, 512, 64, 16, 1), Job(1, 64, 1 << 25, 2, 1)):
-        counts.count_step(job, adam=True, density=0.02, low_rank=8, index="elias_fano", values="log4")
+        counts.count_step(
+            job, adam=True, density=0.02, low_rank=8, index="elias_fano", values="log4"
+        )
         counts.count_step(job, sgd=Sgd(momentum=0.9, weight_decay=0.1))
     assert len(used) > 15
     assert used <= checked
