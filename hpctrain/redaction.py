@@ -30,6 +30,8 @@ _SERVICE = (
     "private|proxy|refresh|sas|secret|security|signing|slack|smtp|ssh|subscription|tracking"
 )
 _SERVICE_WORD = re.compile(_SERVICE)
+_DATA_OWNER_WORD = re.compile("account|client|db|tracking")
+"""Matches the service words whose key may also be a column, as in federated learning."""
 _JOINED_WORDS = re.compile(rf"({_SERVICE})(key|token|pass)s?")
 _MODELING_WORD = re.compile(
     "blank|bos|cache|class|cls|column|end|eos|group|id|image|index|input|instance|label|mask|"
@@ -46,6 +48,8 @@ _NO_VALUE = re.compile(
     re.IGNORECASE,
 )
 _NUMBER = re.compile(r"[-+]?\d{1,9}(\.\d*)?(e[-+]?\d+)?|nan|-?inf", re.IGNORECASE)
+_AMOUNTS = re.compile(r"[\d.]+(,[\d.]+)+|[\d_]{1,13}000|\d+(\.\d+)?[kKMBT]")
+"""Matches a list of numbers, and a count that is too round to be random."""
 _WORDS = re.compile(r"[A-Za-z][a-z]{0,13}(_[A-Za-z][a-z]{0,13}){0,2}")
 _AMOUNT_OR_DATA_PATH = re.compile(
     r"\d{1,5}|-?\d*\.\d+|[\d.]+e[-+]?\d+|[a-z\d_.-]*(/[a-z\d_.-]*)+|[\w-]+\.(csv|json|np[yz]|txt)"
@@ -55,11 +59,12 @@ _CERTAIN_PATH = re.compile(r"(~|\.\.?|\$[A-Z_]+)/[\w./-]+|/[\w/-]+\.[\w./-]+|[\w
 """Matches a path that cannot be mistaken for Base64 text, which may begin with a slash too."""
 _TEXT_TOKEN = re.compile(
     r"[<\[].*[>\]]|\W+|.|bos|bpe|cls|eos|first|last|mask|mean|pad|sep|unigram|unk"
-    r"|(byte|char|character|sentence|subword|word)(s|piece)?"
+    r"|(byte|char|character|sentence|subword|word)(s|piece)?|(bpe|unigram)[-_]?\d+k?"
 )
 _RANDOM_PART = re.compile(
     r"(?<![^\W_])(?=[^\W_]{12})(?=[^\W_]*\d)"  # a long mix of letters and digits,
-    r"(?![A-Za-z][a-z]{3}[A-Za-z]*\d+[A-Za-z]*(?![^\W_]))\d*[^\W\d_]"  # but not temperature850hPa
+    r"(?![A-Za-z][a-z]{3}[A-Za-z]*\d+[A-Za-z]*(?![^\W_]))"  # but not temperature850hPa
+    r"(?![a-z]{4,}\d+x\d+(?![^\W_]))\d*[^\W\d_]"  # or wideresnet28x10
     r"|[^\W_]{24}|[\da-f]{8}(-[\da-f]{4}){3}"
 )
 _ISSUED_SECRET = re.compile(
@@ -125,7 +130,7 @@ def is_secret(name: str, value: object) -> bool:
     """Return True if a value is a token, a key or a password. Pure.
 
     The less a name says, the more the value must look like a secret: any `password` is one, but a
-    `key` only if it looks random.
+    `token` only if it is no short or ordinary word, and a `key` only if it looks random.
 
     Args:
         name: The name of a setting, an option or a variable, such as "model.args.token",
@@ -148,12 +153,15 @@ def is_secret(name: str, value: object) -> bool:
     if not is_token and not _KEY_WORD.fullmatch(word):
         return False
     if is_for_service:
-        return True
-    is_plain = any(pattern.fullmatch(text) for pattern in (_NUMBER, _PATH, _TEXT_TOKEN))
+        may_be_column = word == "key" and _DATA_OWNER_WORD.fullmatch(qualifier)
+        return not (may_be_column and name.islower() and is_ordinary_word(text))
+    is_plain = any(pattern.fullmatch(text) for pattern in (_NUMBER, _AMOUNTS, _PATH, _TEXT_TOKEN))
     if is_plain or _MODELING_WORD.fullmatch(qualifier):
         return False
     if is_token and not qualifier:
-        return True
+        # No service issues a token such as "kmer", but a person may choose such a password.
+        is_word = is_ordinary_word(text) or len(text) < _MIN_REMEMBERED_LENGTH
+        return not (is_word and name.endswith("token"))
     if is_ordinary_word(text):  # as in --init-token painting, or MONITOR_KEY=val_loss
         return False
     if (is_token or name.isupper()) and len(text) >= 8:

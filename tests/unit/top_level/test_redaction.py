@@ -28,20 +28,26 @@ ISSUED = "hf_" + "MadeUp0123" * 3
         ("--hub_token {}", "abc"),
         ("--service-token {}", "made-up-one"),
         ("--pwd {}", "abc"),
+        ("--token {}", "a1b2c3"),
+        ("--token {}", "qwhzkdnvbxmalrpt"),
+        ("--client-key {}", "made-up"),
+        ("--env CLIENT_KEY={}", "abc"),
+        ("--service_token {}", "8351902746"),
+        ("--model_key {}", "abcd28x10k3j9w7q"),
         ("--apiKey {}", "abc"),
         ("--password {}", "123456"),
         ("--db-pass={}", "a(b,c)"),
         ("wandb.key={} lr=0.1", "abc"),
         ("+logger.wandb.api_key={}", "abc"),
         ("--key {}", "0123456789abcdef0123"),
-        ("--set=model.args.token={}", "abc"),
+        ("--set=model.args.token={}", "made-up"),
         ("--env PGPASSWORD={}", "abc"),
         ("--env=SERVICE_KEY={}", "made-up-one"),
         ("--env AWS_SECRET_ACCESS_KEY={}", "/made+up/0"),
         ("--env HF_TOKEN_2={}", "abc"),
-        ("--model-args token={},fold=1", "abc"),
+        ("--model-args token={},fold=1", "made-up"),
         ("bash -c 'TOKEN={} python train.py 1'", "abc"),
-        ("bash -c 'python train.py --token {} --fold 1'", "abc"),
+        ("bash -c 'python train.py --token {} --fold 1'", "made-up"),
         ("""--options '{{"password": "{}", "fold": 1}}'""", "a b"),
         ("--header 'Authorization: Bearer {}'", "madeup0123"),
         ("--header 'Authorization: Basic {}'", "bWFkZTp1cA=="),
@@ -55,7 +61,7 @@ ISSUED = "hf_" + "MadeUp0123" * 3
         ("--data https://me:{}@example.org/a", "p@ss"),
         ("--data s3://me:{}@bucket/a", "made/up"),
         ("--remote https://{}@example.org/a.git", "0123456789abcdef"),
-        ("--data 'https://example.org/a?token={}&fold=1'", "abc"),
+        ("--data 'https://example.org/a?token={}&fold=1'", "made-up"),
         ("--data 'https://example.org/a?fold=1&Expires={0}&Signature={0}'", "1700000000"),
         ("--data 'https://example.org/a?X-Amz-Date={0}&X-Amz-Signature={0}'", "abc"),
     ],
@@ -73,6 +79,9 @@ def test_only_the_secret_of_a_command_line_is_masked(line, secret):
         "--tokenizer gpt2 --max_tokens 512 --num-tokens 5 --tokens data.bin --keep 3",
         "--pad_token [PAD] --eos_token_id 2 --eos-token endoftext --trigger-token sks",
         "--token cls token=true token=50256 --token '<s>' --token --fold 1",
+        "--token kmer --token=codon --token 3mer --token bpe32k data.token=amino_acid",
+        "--keep_token 0.7,0.7,0.7 --total_token 1000000000 --total_token 10_000_000",
+        "--client-key hospital --model_key wideresnet28x10",
         "--key_dim 64 --sort_key length --label_key fine_label_2 --key sea_surface_temperature_2m",
         "--cache-key 0123456789abcdef0123 --object-key a/0123456789abcdef.parquet",
         "--token-file token.txt --password-file pw.txt --api-key-env NAME",
@@ -101,7 +110,7 @@ def test_nested_settings_are_masked_by_name_and_by_format():
         plain = {"pad_token": "<pad>", "use_auth_token": True, "key_dim": 8, "lr": 0.1}
         return {"model": {"args": args | plain}, "credentials": {"store": secret}}
 
-    assert redact_settings(settings("a b", ISSUED, 1234)) == settings(MASK, MASK, MASK)
+    assert redact_settings(settings("a b c d", ISSUED, 1234)) == settings(MASK, MASK, MASK)
 
 
 @pytest.mark.parametrize(
