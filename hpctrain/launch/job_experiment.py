@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import reduce
@@ -21,8 +21,9 @@ from hpctrain.config.loader import load_config
 from hpctrain.errors import ConfigError, warn_user
 from hpctrain.launch.job_spec import BatchJob, parse_env_assignments
 from hpctrain.launch.submit_options import SubmitRequest
+from hpctrain.launch.track_detection import calls_track
 from hpctrain.runs.checkpoint.atomic_io import PRIVATE_MODE, write_atomic
-from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment import edits, matching
 from hpctrain.runs.experiment.arguments import find_script_arguments
 from hpctrain.runs.experiment.job_identity import JobIdentity
 from hpctrain.runs.experiment.launch_record import (
@@ -30,6 +31,12 @@ from hpctrain.runs.experiment.launch_record import (
     describe_launch,
     list_program_arguments,
     read_launch,
+)
+from hpctrain.runs.experiment.source_files import (
+    SourceFile,
+    list_edited_files,
+    read_again,
+    read_source_files,
 )
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, has_checkpoint
 from hpctrain.runs.run_folder import RunFolder, make_write_error
@@ -45,16 +52,23 @@ def find_continued_run(request: SubmitRequest) -> str:
     return {**os.environ, **parse_env_assignments(request.env)}.get(matching.CONTINUE_VAR, "")
 
 
-def choose_job_name(request: SubmitRequest, default: str, script: str) -> str:
+def choose_job_name(
+    request: SubmitRequest,
+    default: str,
+    script: str,
+    is_queued: Callable[[str], bool] = lambda _: False,
+) -> str:
     """Return the name of a job that has none: `default`, or `default-2` for a second experiment.
 
     Args:
         request: The submission, which gives neither a name nor a run folder.
         default: The name that follows from its script or its configuration.
         script: The name of its script, or "".
+        is_queued: Tells whether a job of some name waits or runs.
 
     Raises:
-        UsageError: The run that the user wants to continue is not one of this name.
+        UsageError: The run that the user wants to continue is not one of this name, or the files
+            of this experiment's run were edited.
     """
     pattern = re.compile(rf"{re.escape(default)}(-\d+)?")
     if requested := matching.find_requested_run(value=find_continued_run(request)):
@@ -65,14 +79,20 @@ def choose_job_name(request: SubmitRequest, default: str, script: str) -> str:
     numbered = {name for name in taken if re.fullmatch(rf"{re.escape(default)}-[1-9]\d*", name)}
     launch = _describe_request(request)
     passed_over: dict[str, Launch] = {}
-    for name in (default, *sorted(numbered)):
+    refusal = None
+    for name in (default, *sorted(numbered, key=lambda name: (len(name), name))):
         known = _list_known_launches(request, RUNS_DIR / f"{name}.job", RUNS_DIR / name, script)
         is_own = any(not matching.count_differences(launch, earlier) for earlier in known)
         if is_own:
-            return name
-        if known:
+            edited = _list_edits(request, name, RUNS_DIR / name, is_queued)
+            if not edited:
+                return name
+            refusal = edits.make_edit_error(edited, RUNS_DIR / name)
+        elif known:
             passed_over[name] = known[0]
-    if default not in passed_over:
+    if refusal and not edits.wants_new_run():
+        raise refusal
+    if not refusal and default not in passed_over:
         return default
     matching.report_passed_over({RUNS_DIR / name: each for name, each in passed_over.items()})
     names = (f"{default}-{number}" for number in range(2, len(taken) + 3))
@@ -105,6 +125,53 @@ def check_named_run(
     matching.check_same_experiment(launch, closest, out, requested)
 
 
+def check_named_run_is_unedited(
+    request: SubmitRequest, name: str, out: Path, is_queued: Callable[[str], bool]
+) -> None:
+    """Refuse the job `name` if the files of its run were edited, unless it is to continue that run.
+
+    Raises:
+        UsageError: They were edited. The job itself does not look for edits.
+    """
+    requested = matching.find_requested_run(value=find_continued_run(request))
+    if requested and out.resolve().is_relative_to(requested):
+        return
+    if edited := _list_edits(request, name, out, is_queued):
+        raise edits.make_edit_error(edited, out, "give another --name or --out, or leave both out")
+
+
+def _list_edits(
+    request: SubmitRequest, name: str, out: Path, is_queued: Callable[[str], bool]
+) -> list[SourceFile]:
+    """List the edited files of a run that has trained, or in which a queued job will train."""
+    submitted = _read_submission(RUNS_DIR / f"{name}.job", out) or Launch()
+    launched = read_launch(out)
+    has_trained = has_checkpoint(out)
+    earlier = launched.files if has_trained else submitted.files
+    earlier = earlier or submitted.files or launched.files or {}
+    # Only the run's own record tells which script a wrapper starts.
+    present = read_again(earlier) | _read_files(request)
+    edited = list_edited_files(present, earlier, out)
+    return edited if edited and (has_trained or is_queued(name)) else []
+
+
+def _read_files(request: SubmitRequest) -> dict[str, SourceFile]:
+    """Describe the script of a submission and its settings files, if that script calls `track`."""
+    if request.checkpoints or not calls_track(request.program):
+        return {}
+    arguments = list_program_arguments(request.program)
+    last_word = request.program[-len(arguments) - 1]
+    return read_source_files(last_word if last_word.endswith(".py") else "", arguments)
+
+
+def _read_submission(job_folder: Path, out: Path) -> Launch | None:
+    """Return what was last submitted for a run folder; None if that is missing or damaged."""
+    try:
+        return Launch.model_validate(read_json_object(job_folder / _LAUNCHES_FILE).get(str(out)))
+    except ValidationError:
+        return None
+
+
 def record_submitted_launch(request: SubmitRequest, job: BatchJob) -> None:
     """Note in a stored job's folder which experiment its run folder is for.
 
@@ -124,6 +191,7 @@ def record_launch(request: SubmitRequest, job_folder: Path, out: Path) -> None:
     # A submission that only resumes the run names no file, and must not erase the known one.
     known = _list_known_launches(request, job_folder, out, script="")
     launch = reduce(Launch.complete_with, known, _describe_request(request))
+    launch = launch.model_copy(update={"files": _read_files(request)})
     launches = read_json_object(path) | {str(out): launch.model_dump()}
     try:
         write_atomic(path, json.dumps(launches, indent=1).encode(), PRIVATE_MODE)
@@ -145,10 +213,8 @@ def _list_known_launches(
     request: SubmitRequest, job_folder: Path, out: Path, script: str
 ) -> list[Launch]:
     """Return what was last submitted for a run folder and last launched in it, where known."""
-    known = []
-    submitted = read_json_object(job_folder / _LAUNCHES_FILE).get(str(out))
-    with suppress(ValidationError):  # it is missing or damaged
-        known.append(Launch.model_validate(submitted))
+    submitted = _read_submission(job_folder, out)
+    known = [submitted] if submitted else []
     # A wrapper may give the training script other arguments than it has got itself.
     command = read_json_object(RunFolder(out).env_json_path).get("command")
     stems = {Path(str(word)).stem for word in command} if isinstance(command, list) else set()

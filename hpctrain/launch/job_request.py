@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 
 from pydantic import ValidationError
@@ -19,7 +20,12 @@ from hpctrain.errors import UsageError
 from hpctrain.launch import job_spec
 from hpctrain.launch.container_binds import find_binds
 from hpctrain.launch.download_dirs import configured_download_dirs
-from hpctrain.launch.job_experiment import check_named_run, choose_job_name, find_continued_run
+from hpctrain.launch.job_experiment import (
+    check_named_run,
+    check_named_run_is_unedited,
+    choose_job_name,
+    find_continued_run,
+)
 from hpctrain.launch.job_mpi import fit_job_to_mpi
 from hpctrain.launch.job_spec import BatchJob, HpctrainExecutable, find_hpctrain_executable
 from hpctrain.launch.job_validation import find_job_warnings
@@ -71,11 +77,13 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     runs = expand_search_grid(request.grid, seeds)
     script = script_name(request.program) if request.program else ""
     name = request.name or _job_name_from_out(request.out) or _default_job_name(request)
+    is_queued = partial(_is_queued, request, site)
     if not request.name and not request.out:
-        name = choose_job_name(request, name, script)
+        name = choose_job_name(request, name, script, is_queued)
     out = request.out or Path("runs", name)
     folder = f"runs/{name}.job"
     check_named_run(request, Path(folder), out, [run.run_folder(out) for run in runs], script)
+    check_named_run_is_unedited(request, name, out, is_queued)
     configs = _load_run_configs(request, runs, out)
     variables = job_spec.parse_env_assignments(request.env)
     if continued := find_continued_run(request):  # PBS passes no variable on by itself
@@ -136,6 +144,13 @@ def build_job_from_request(request: SubmitRequest) -> tuple[Site, BatchJob]:
     if _MPI_KEYS & site.model_fields_set:
         return site, job
     return fit_job_to_mpi(site, job, keep_launcher="launcher" in site.model_fields_set)
+
+
+def _is_queued(request: SubmitRequest, site: Site, name: str) -> bool:
+    """Return True if a job of this name waits or runs on the cluster of a submission."""
+    scheduler = SCHEDULERS[site.scheduler]
+    cluster = scheduler.parse_cluster_name("\n".join([*site.directives, *request.directive]))
+    return bool(scheduler.describe_job(name=name, cluster=cluster))
 
 
 def _may_share_all_cores(job: BatchJob, configs: Sequence[tuple[str, Run]]) -> bool:

@@ -1,4 +1,4 @@
-"""However it is launched, a script with other arguments does not continue an earlier run."""
+"""However it is launched, another experiment does not continue an earlier run."""
 
 from __future__ import annotations
 
@@ -62,6 +62,21 @@ def test_each_experiment_gets_its_own_run_and_the_option_extends_one():
     longer = ("train.py", "--fold", "0", "--steps", "6")
     assert python(*longer, HPCTRAIN_CONTINUE="runs/train-001")[:2] == (0, "45")
     assert read_status(Path("runs/train-002")).state == "stopped"
+
+
+def test_after_an_edit_a_person_chooses_and_a_requeued_job_continues():
+    command = (*RUN, "--out=run", "train.py")
+    assert python(*command, SLURM_JOB_ID="7")[:2] == (EXIT_STOPPED, "01")
+    Path("train.py").write_text(TRACKED.replace("lr=0.1", "lr=0.2"))
+    assert python(*command, SLURM_JOB_ID="7", SLURM_RESTART_COUNT="1")[:2] == (0, "23")
+    code, steps, errors = python(*command)
+    assert (code, steps) == (EXIT_USAGE, "")
+    assert "train.py changed after the launch of run." in errors
+    assert python(*command, HPCTRAIN_NEW_AFTER_EDIT="1")[:2] == (EXIT_STOPPED, "01")
+    assert read_status(Path("run.before-edit-1")).state == "complete"
+    Path("train.py").write_text(TRACKED.replace("default=4", "default=5"))
+    assert python(*command, HPCTRAIN_CONTINUE="run")[:2] == (0, "234")
+    assert python(*command)[:2] == (0, "")
 
 
 def test_all_ranks_refuse_a_named_run_and_leave_it_as_it_was(run_ranks):

@@ -283,6 +283,7 @@ def test_ddp_ranks_that_failed_train_again_until_the_run_is_complete(run_ranks, 
         monkeypatch.setenv("FAILING_RANKS", failing_ranks)
         done = run_ranks(2, *RUN, "--ddp", "train.py")
         assert (done.returncode, state()) == expected, done.stderr
+        monkeypatch.setenv("HPCTRAIN_CONTINUE", "run")  # the ending is edited
     assert read_status(Path("run")).step == 4
 
 

@@ -78,7 +78,7 @@ def test_stages_that_are_killed_end_like_uninterrupted_ones(launch):
     assert launch(STAGES).stdout == whole.stdout
 
 
-def test_folds_succeed_only_once_all_are_trained(launch):
+def test_folds_succeed_only_once_all_are_trained(launch, tmp_path):
     assert launch(FOLDS, IN_1="SIGUSR1").returncode == EXIT_STOPPED
     failed = launch(FOLDS)
     assert failed.returncode == EXIT_INTERNAL
@@ -90,7 +90,8 @@ def test_folds_succeed_only_once_all_are_trained(launch):
     assert launch(FOLDS, REPAIRED="1").returncode == 0
     again = launch(FOLDS)
     assert again.returncode == 0, again.stderr
-    assert launch(FOLDS.replace("range(3)", "range(4)")).returncode == EXIT_INTERNAL
+    more_folds = FOLDS.replace("range(3)", "range(4)")
+    assert launch(more_folds, HPCTRAIN_CONTINUE=str(tmp_path / "run")).returncode == EXIT_INTERNAL
 
 
 def test_a_kill_between_two_folds_does_not_complete_the_script(launch):

@@ -25,8 +25,11 @@ VARIABLES: dict[str, dict[str, str]] = {
         "then `~/.config/hpctrain/sites`, and then the built-in profiles.",
         "HPCTRAIN_CONTINUE": "A run folder that this launch [continues]"
         "(../guides/checkpointing-and-fault-tolerance.md#which-run-a-launch-continues), although "
-        "it began with other arguments or another configuration file. `hpctrain submit` passes it "
-        "on to the job.",
+        "it began with other arguments or another configuration file, or before an edit. "
+        "`hpctrain submit` passes it on to the job.",
+        "HPCTRAIN_NEW_AFTER_EDIT": "With 1, a launch [begins a new run]"
+        "(../guides/checkpointing-and-fault-tolerance.md#which-run-a-launch-continues) after an "
+        "edit of its script or its settings files, instead of being refused.",
         "HPCTRAIN_NETWORK": "The interface or subnet of [the network between nodes]"
         "(../guides/site-profiles.md#use-infiniband-or-choose-the-network-interface), such as "
         "`eth1`. Separate several with commas. By default, a submitted job chooses the fastest.",

@@ -8,11 +8,13 @@ from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
+from hpctrain.control.stop_request import process_start_time_s
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.experiment.arguments import find_own_arguments
-from hpctrain.runs.experiment.launch_record import describe_launch
+from hpctrain.runs.experiment.launch_record import Launch, describe_launch
+from hpctrain.runs.experiment.source_files import read_source_files
 from hpctrain.runs.experiment.stamped_folder import find_run_of_earlier_attempt
 from hpctrain.runs.lock.open_run import open_and_lock_run_folder, sharing_errors
 from hpctrain.runs.lock.select_run_folder import RUNS_DIR, find_resumable_run, has_checkpoint
@@ -21,6 +23,7 @@ from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.run_names import make_run_name
 from hpctrain.transport.communicator import Communicator
 
+_START_RESOLUTION_S = 0.05
 _USED_FOLDERS: WeakKeyDictionary[Communicator, list[tuple[str | None, str | None]]] = (
     WeakKeyDictionary()
 )
@@ -43,7 +46,7 @@ class RunDirectoryLock:
 
     Raises:
         UsageError: Another job, or an earlier training of this script, uses the directory, or it
-            holds a run with other arguments.
+            holds a run with other arguments, or one whose script or settings were edited.
     """
 
     def __init__(
@@ -72,9 +75,10 @@ class RunDirectoryLock:
         name = make_run_name(self.script_name, start / RUNS_DIR)
         requested = launcher_out or script_out
         folder = None if requested is None else start / os.path.expanduser(requested)
-        launch = describe_launch(find_own_arguments())
+        launch = None
         namesake = None
         if comm.rank == 0:  # it broadcasts the directory to the other ranks
+            launch = _describe_own_launch(start)
             namesake = _find_run_after_chdir(name, folder, start)
             if folder and not launcher_out:
                 folder = find_run_of_earlier_attempt(folder, launch) or folder
@@ -103,6 +107,14 @@ class RunDirectoryLock:
         """Unlock a folder in which no training has started, so that the script can try again."""
         del self._used[self._n_earlier :]
         self.exit_stack.close()
+
+
+def _describe_own_launch(start: Path) -> Launch:
+    """Describe the launch of this process's script, which has started in the folder `start`."""
+    arguments = find_own_arguments()
+    script = getattr(sys.modules["__main__"], "__file__", None) or ""
+    began_s = process_start_time_s() + _START_RESOLUTION_S
+    return describe_launch(arguments, read_source_files(script, arguments or (), start, began_s))
 
 
 def _find_run_after_chdir(name: str, folder: Path | None, start: Path) -> Path | None:

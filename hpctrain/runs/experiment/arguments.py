@@ -34,6 +34,11 @@ class Difference:
     before: list[str]
     after: list[str]
 
+    def only_reveals_masked(self) -> bool:
+        """Return True if the later words have values where the earlier ones have masks. Pure."""
+        pattern = r"\S+".join(map(re.escape, " ".join(self.before).split(MASK)))
+        return bool(re.fullmatch(pattern, " ".join(self.after)))
+
     def count_changed_parts(self) -> int:
         """Count the differing runs of letters and digits, apart from dates and times. Pure."""
         texts = (" ".join(self.before), " ".join(self.after))

@@ -44,6 +44,12 @@ class JobIdentity(BaseModel, frozen=True):
     values: dict[str, str] = {}
     """The host and the scratch folders, which the arguments may mention, by name."""
 
+    @property
+    def is_automatic(self) -> bool:
+        """True if the scheduler or an earlier job has started this attempt, and not a person."""
+        is_requeued = self.restart.partition(" ")[0] not in ("", "0")
+        return is_requeued or bool(self.predecessor) or self.attempt > 1 or self.link > 1
+
     def is_restart_of(self, earlier: JobIdentity) -> bool:
         """Return True if this is certainly a later attempt of the other's submission. Pure."""
         if not self.id or not earlier.id:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ValidationError
 from hpctrain.redaction import redact_arguments
 from hpctrain.runs.experiment.arguments import find_own_arguments, find_script_arguments
 from hpctrain.runs.experiment.job_identity import JobIdentity, identify_job
+from hpctrain.runs.experiment.source_files import SourceFile
 from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.size_limited_read import read_json_object
 from hpctrain.runs.status import read_status
@@ -29,6 +30,11 @@ class Launch(BaseModel, frozen=True):
     """A checksum of the configuration's sections that affect the result, if there is one."""
     subject: str = ""
     """A checksum of its seed, its model, and the kind and arguments of its data."""
+    files: dict[str, SourceFile] | None = None
+    """A tracked script and its settings files, as a person has last launched or continued them.
+
+    A record without this entry may also have masked a word that is no secret.
+    """
     job: JobIdentity = JobIdentity()
 
     def complete_with(self, earlier: Launch) -> Launch:
@@ -52,10 +58,12 @@ class Launch(BaseModel, frozen=True):
         return f"{text} (array task {self.job.task})" if self.job.task else text
 
 
-def describe_launch(arguments: Sequence[str] | None) -> Launch:
-    """Describe the present launch of a script with these arguments."""
+def describe_launch(
+    arguments: Sequence[str] | None, files: dict[str, SourceFile] | None = None
+) -> Launch:
+    """Describe the present launch of a script with these arguments and source files."""
     masked = None if arguments is None else redact_arguments(arguments)
-    return Launch(arguments=masked, job=identify_job())
+    return Launch(arguments=masked, files=files or {}, job=identify_job())
 
 
 def read_launch(run: Path) -> Launch:

@@ -12,12 +12,13 @@ from pathlib import Path
 from hpctrain.errors import UsageError, warn_user
 from hpctrain.runs.experiment.arguments import Difference, list_differences
 from hpctrain.runs.experiment.launch_record import Launch, read_launch
+from hpctrain.runs.experiment.source_files import list_edited_files
 from hpctrain.runs.nested_runs import SCRIPT_UNFINISHED_FILE
 from hpctrain.runs.run_folder import relative_to_cwd
 from hpctrain.runs.status import get_process_identity, read_status
 
 CONTINUE_VAR = "HPCTRAIN_CONTINUE"
-"""Names a run folder that this launch continues, although it was begun with other arguments."""
+"""Names a run folder that this launch continues, despite other arguments or an edit."""
 _PATH_OR_TIME = re.compile(r"(^|=)/|(\d[-_:T]?){6}")
 _MAX_REPORTED_RUNS = 3
 
@@ -58,8 +59,8 @@ def check_requested_run_is_among(requested: Path, base: Path, names: re.Pattern[
         )
 
 
-def is_continued(requested: Path) -> bool:
-    """Return True if an earlier training of this process has continued the requested run."""
+def is_continued(requested: Path | None) -> bool:
+    """Return True if a training of this process has continued the requested run."""
     return requested in _continued_runs
 
 
@@ -79,6 +80,8 @@ def _list_unexplained(launch: Launch, earlier: Launch, folder: Path | None) -> l
     differences = []
     if launch.arguments is not None and earlier.arguments is not None:
         differences = list_differences(earlier.arguments, launch.arguments, folder)
+    if earlier.files is None:
+        differences = [each for each in differences if not each.only_reveals_masked()]
     if _has_other_configuration(launch, earlier, is_named=folder is not None):
         differences.append(Difference("", [earlier.config_file], [launch.config_file]))
     return [each for each in differences if not launch.job.explains(each, earlier.job)]
@@ -101,12 +104,18 @@ def _is_other_task(launch: Launch, earlier: Launch, named_folder: Path | None) -
     return is_comparable and bool(job.task and other.task) and job.task != other.task
 
 
+def has_script_ended(run: Path) -> bool:
+    """Return True if a run is complete, and its script has no further trainings to do."""
+    status = read_status(run)
+    is_complete = status is not None and status.state == "complete"
+    return is_complete and not (run / SCRIPT_UNFINISHED_FILE).exists()
+
+
 def _is_restart(launch: Launch, earlier: Launch, run: Path) -> bool:
     """Return True if a launch with other arguments repeats the earlier one in a later attempt."""
     if not launch.job.is_restart_of(earlier.job):
         return False
-    status = read_status(run)
-    if status is None or status.state != "complete" or (run / SCRIPT_UNFINISHED_FILE).exists():
+    if not has_script_ended(run):
         return True
     # A job script that skips its finished launches has gone on to the next experiment, unless only
     # a scratch path or a time is new.
@@ -160,7 +169,8 @@ def choose_own_run(launch: Launch, runs: Sequence[Path], resumable: Sequence[Pat
     unknown = [run for run in resumable if run not in known]
     chosen = next(iter(own or unknown), None)
     newer = resumable[: resumable.index(chosen)] if chosen else resumable
-    report_passed_over({run: launches[run] for run in newer})
+    unedited = (run for run in newer if not _is_edited(launch, launches[run], run))
+    report_passed_over({run: launches[run] for run in unedited})
     return chosen
 
 
@@ -173,6 +183,13 @@ def report_passed_over(launches: Mapping[Path, Launch]) -> None:
         )
 
 
+def _is_edited(launch: Launch, earlier: Launch, run: Path) -> bool:
+    """Return True if only its files set a launch apart from a run of another submission."""
+    if count_differences(launch, earlier) or launch.job.is_restart_of(earlier.job):
+        return False
+    return bool(list_edited_files(launch.files, earlier.files, run))
+
+
 def _can_compare(launch: Launch, earlier: Launch) -> bool:
     has_arguments = launch.arguments is not None and earlier.arguments is not None
     return has_arguments or bool(launch.settings and earlier.settings)
@@ -182,7 +199,7 @@ def list_closest_runs(launch: Launch, launches: Mapping[Path, Launch]) -> list[P
     """Return the runs, complete or not, that are likeliest to be this launch's experiment.
 
     A job may launch several experiments, so its restart cannot take just any of that job's runs.
-    Likewise, an edited configuration takes a run only if none has exactly its settings.
+    Likewise, an edited configuration or script takes a run only if none has exactly its text.
     """
     distances = {}
     for run, earlier in launches.items():
@@ -194,7 +211,8 @@ def list_closest_runs(launch: Launch, launches: Mapping[Path, Launch]) -> list[P
             # Another time matters less than another fold, also within `--tag fold1-20250131`.
             differences = _list_unexplained(launch, earlier, None)
             n_parts = sum(each.count_changed_parts() for each in differences)
-            distances[run] = (n_parts, n_differences, has_other_settings)
+            is_edited = has_other_settings or _is_edited(launch, earlier, run)
+            distances[run] = (n_parts, n_differences, is_edited)
     return [run for run, distance in distances.items() if distance == min(distances.values())]
 
 

@@ -18,7 +18,7 @@ CONFIG_SUFFIXES = (".yaml", ".yml", ".toml", ".json", ".ini", ".cfg", ".gin")
 _CONFIG_WORDS = {"conf", "config", "configs", "cfg", "settings", "params"}
 _OUTPUT_WORDS = {"out", "output", "save", "dump", "log", "result", "results", "metrics", "report"}
 _MAX_FILES = 500
-_MAX_BYTES = 1 << 20
+MAX_CONFIG_BYTES = 1 << 20
 
 
 def select_config_files(
@@ -34,7 +34,7 @@ def select_config_files(
             continue
         # The option before a file tells its role. A JSON file counts only after one like --config.
         option = re.split("[-_]", previous)
-        if _OUTPUT_WORDS.intersection(option):
+        if names_output(previous):
             outputs.add(os.path.abspath(word))
         elif not word.endswith(".json") or _CONFIG_WORDS.intersection(option):
             named.append(os.path.abspath(word))
@@ -42,10 +42,15 @@ def select_config_files(
     return [path for path in dict.fromkeys(named + found) if path not in outputs][:_MAX_FILES]
 
 
+def names_output(option: str) -> bool:
+    """Return True for an option such as --save-config, whose file the script writes. Pure."""
+    return not _OUTPUT_WORDS.isdisjoint(re.split("[-_]", option))
+
+
 def read_checksum(path: str) -> int | None:
     """Return a file's checksum, or None if it is missing, unreadable or large."""
     try:
-        return zlib.crc32(read_with_size_limit(Path(path), _MAX_BYTES))
+        return zlib.crc32(read_with_size_limit(Path(path), MAX_CONFIG_BYTES))
     except OSError:
         return None
 

@@ -16,7 +16,7 @@ from hpctrain import errors
 from hpctrain.errors import warn_user
 from hpctrain.host.launcher_env import STOP_SIGNAL_ENV
 from hpctrain.runs.checkpoint import manifest
-from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment import edits, matching
 from hpctrain.runs.experiment.launch_record import Launch, read_launch
 from hpctrain.runs.file_formats import check_run_format_versions
 from hpctrain.runs.io_timeout import warn_if_slow
@@ -148,6 +148,9 @@ def open_and_lock_run_folder(
         run = replace(run, has_other_arguments=is_other, is_restart=is_restart)
         if lease:
             entry = launch.complete_with(earlier) if checkpoint else launch
+            if checkpoint and earlier.files and not matching.is_continued(requested):
+                # A job that went on despite an edit has not made the run that of the new text.
+                entry = entry.model_copy(update={"files": earlier.files})
             run = replace(run, check_lease=lease.raise_if_lost, launch=entry.model_dump())
         log_file = folder.rank_log_path(comm.rank)
         stack.enter_context(log_to_file(log_file, rank=comm.rank, size=comm.size, attempt=attempt))
@@ -219,8 +222,14 @@ def _select_and_lock_folder(
     while True:
         choice = select_run_folder(name, out, resume, base, busy, launch)
         path = choice.folder.path
-        if choice.resumes:  # a launch that will be refused must not wait for the lock, or take it
-            matching.check_same_experiment(launch, read_launch(path), path, requested)
+        # A run that is still training is passed over, so an edit is no reason to refuse.
+        may_be_passed_over = out is None and resume == "auto" and leases.find_lock_owner(path)
+        checked = read_launch(path) if choice.resumes and not may_be_passed_over else None
+        # A launch that will be refused must not wait for the lock, or take it.
+        begins_afresh = checked is not None and _check_experiment(launch, checked, path, requested)
+        if begins_afresh and out is None:
+            resume = "never"
+            continue
         try:
             lease = leases.acquire_folder_lock(path.absolute(), warn_user, timing=timing)
         except RunLockedError:
@@ -228,18 +237,31 @@ def _select_and_lock_folder(
                 raise
             busy.append(path)  # the user has not named this folder, so try another one
             continue
+        if begins_afresh:
+            lease.release()  # it has shown that no job trains there
+            edits.set_aside(path)
+            continue
         try:
             _settle_withheld_checkpoint(lease)
             if out is not None or choice.resumes:
                 choice = select_run_folder(name, path, resume)
-            if choice.resumes:
-                matching.check_same_experiment(launch, read_launch(path), path, requested)
+            earlier = read_launch(path)
+            is_unchecked = choice.resumes and earlier != checked
+            if is_unchecked and _check_experiment(launch, earlier, path, requested):
+                lease.release()  # the next round begins afresh
+                continue
             # A stop request that is already there was meant for an earlier attempt.
             choice.folder.stop_request_file.unlink(missing_ok=True)
         except BaseException:
             lease.release()
             raise
         return choice, lease
+
+
+def _check_experiment(launch: Launch, earlier: Launch, run: Path, requested: Path | None) -> bool:
+    """Refuse another experiment's run, and return True if an edit calls for a new run."""
+    matching.check_same_experiment(launch, earlier, run, requested)
+    return not matching.is_continued(requested) and edits.must_begin_afresh(launch, earlier, run)
 
 
 def _settle_withheld_checkpoint(lease: RunFolderLock) -> None:

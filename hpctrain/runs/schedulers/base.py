@@ -113,6 +113,12 @@ class Scheduler(Protocol):
             BackendError: The scheduler does not respond or reports no limit. The message quotes it.
         """
 
+    def get_queue_time_s(self, job_id: str) -> float | None:
+        """Return the Unix time at which a job was queued, or None if there is no response.
+
+        It is infinite for an interactive job, in which a person starts each command.
+        """
+
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         """Return the command line that cancels a job, without running it. Pure."""
 

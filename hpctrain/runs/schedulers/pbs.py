@@ -118,6 +118,15 @@ class PbsScheduler:
             raise BackendError("qstat does not report a walltime for this job")
         return left_s
 
+    def get_queue_time_s(self, job_id: str) -> float | None:
+        if os.environ.get("PBS_ENVIRONMENT") == "PBS_INTERACTIVE":
+            return math.inf
+        try:
+            (job,) = _query_job_attributes(job_id).values()
+            return time.mktime(time.strptime(job["ctime"]))
+        except (ValueError, KeyError, TypeError):
+            return None
+
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["qdel", job_id]
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import getpass
+import math
 import re
 import shutil
 from collections.abc import Iterator, Mapping
+from datetime import datetime
 from pathlib import Path
 
 from hpctrain.errors import BackendError
@@ -114,6 +116,14 @@ class SlurmScheduler:
             raise BackendError(
                 f"squeue says {stdout.strip() or 'nothing'} when asked for the job's remaining time"
             ) from None
+
+    def get_queue_time_s(self, job_id: str) -> float | None:
+        lines = _query_squeue(f"--jobs={job_id}", "--Format=BatchFlag,SubmitTime")
+        try:
+            is_batch, date = _drop_cluster_headings(lines or [])[0].split()
+            return datetime.fromisoformat(date).timestamp() if int(is_batch) else math.inf
+        except (IndexError, ValueError):
+            return None
 
     def cancel_command(self, job_id: str, cluster: str) -> list[str]:
         return ["scancel", *_cluster_args(cluster), job_id]

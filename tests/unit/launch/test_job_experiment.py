@@ -14,7 +14,10 @@ from hpctrain.launch.job_request import build_job_from_request
 from hpctrain.launch.submit import store_job
 from hpctrain.launch.submit_options import SubmitRequest
 from hpctrain.runs.experiment import matching
+from hpctrain.runs.experiment.launch_record import describe_launch
+from hpctrain.runs.experiment.source_files import read_source_files
 from hpctrain.runs.run_folder import RunFolder
+from hpctrain.runs.schedulers.pbs import PbsScheduler
 
 DIGITS = Path(__file__).resolve().parents[3] / "configs" / "digits.toml"
 
@@ -63,6 +66,39 @@ def test_a_named_run_of_another_experiment_is_refused_at_the_submission(monkeypa
         submit("train.py --fold 1", name="a")
     submit("python -u train.py --fold 0", out=Path("runs/a"), job_options={"nodes": 2})
     submit("train.py --fold 1", name="a", env=["HPCTRAIN_CONTINUE=runs/a"])
+
+
+def write_script(dropout):
+    Path("train.py").write_text(f"import hpctrain\nhpctrain.track(dropout={dropout})")
+
+
+@pytest.mark.parametrize("program", ["python train.py", "./train.sh"])
+def test_an_edit_is_refused_at_the_submission_unless_a_way_is_chosen(program, monkeypatch):
+    write_script(0)
+    submit(program)
+    launch = describe_launch([], read_source_files("train.py", []))
+    RunFolder(Path("runs/train")).write_startup_files(None, {"launch": launch.model_dump()})
+    monkeypatch.setattr(job_experiment, "has_checkpoint", lambda run: run.name == "train")
+    assert submit(program).out == "runs/train"
+    write_script(0.5)
+    with pytest.raises(UsageError, match=r"train\.py .*CONTINUE=runs/train .*NEW_AFTER_EDIT=1"):
+        submit(program)
+    with pytest.raises(UsageError, match="another --name or --out"):
+        submit(program, name="train")
+    assert submit(program, env=["HPCTRAIN_CONTINUE=runs/train"]).out == "runs/train"
+    monkeypatch.setenv("HPCTRAIN_NEW_AFTER_EDIT", "1")
+    assert [submit(program).out for _ in range(2)] == ["runs/train-2"] * 2
+
+
+def test_before_the_training_an_edit_is_refused_only_while_the_job_is_queued(monkeypatch):
+    for dropout in ("typo", 0):
+        write_script(dropout)
+        assert submit("train.py").out == "runs/train"
+    monkeypatch.setattr(PbsScheduler, "describe_job", lambda *_, **__: "7.s Q")
+    assert submit("train.py").out == "runs/train"
+    write_script(0.5)
+    with pytest.raises(UsageError, match=r"train\.py changed"):
+        submit("train.py")
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ import pytest
 from hpctrain.config.launch_description import describe_configured_launch
 from hpctrain.config.loader import load_config
 from hpctrain.errors import UsageError
+from hpctrain.redaction import MASK
 from hpctrain.runs.experiment import matching
 from hpctrain.runs.experiment.arguments import find_own_arguments
 from hpctrain.runs.experiment.job_identity import identify_job
@@ -86,6 +87,8 @@ def continues(later: Launch, path: Path = RUN) -> bool:
         ("--resume a.pt", "--resume b.pt", False),
         ("--data /data", "--data .", False),
         ("--pad-token <a>", "--pad-token <b>", False),
+        ("--token kmer", "--token codon", False),
+        ("--token made-up", "--token codon", False),
         ("--fold 0 --lr 0.1", "--lr=0.1 --fold=0", True),
         ("fold=0 +lr=0.1", "+lr=0.1 fold=0", True),
         ("a.csv", "--local-rank=0 a.csv", True),
@@ -197,6 +200,12 @@ def test_a_restart_tells_a_new_date_from_another_fold(form, job):
 def test_a_run_without_the_entry_is_judged_by_its_command(environment, is_refused):
     store(environment)
     assert continues(launch("--fold 1")) != is_refused
+
+
+def test_a_word_that_an_earlier_record_has_masked_still_continues():
+    store({"launch": {"arguments": ["--token", MASK, "--fold", "0"]}})
+    assert continues(launch("--token kmer --fold 0"))
+    assert not continues(launch("--token kmer --fold 1"))
 
 
 def test_the_option_continues_the_named_run_and_the_scripts_later_ones(monkeypatch):
