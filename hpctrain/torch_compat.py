@@ -8,6 +8,7 @@ in `callbacks/`, beside the checks of their versions.
 from __future__ import annotations
 
 import sys
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -233,6 +234,27 @@ def nested_schedulers(scheduler: Any) -> list[Any]:
     """Return a scheduler, followed by all that it holds at any depth."""
     members = getattr(scheduler, "_schedulers", ())
     return [scheduler, *(inner for member in members for inner in nested_schedulers(member))]
+
+
+def active_schedulers(scheduler: Any) -> list[Any]:
+    """Return the innermost schedulers that set the learning rate at a scheduler's present step."""
+    members = getattr(scheduler, "_schedulers", ())
+    if isinstance(scheduler, torch.optim.lr_scheduler.SequentialLR):
+        members = [members[bisect_right(scheduler._milestones, scheduler.last_epoch)]]
+    return [inner for member in members for inner in active_schedulers(member)] or [scheduler]
+
+
+def restart_scheduler(scheduler: Any) -> None:
+    """Put a scheduler at step 0, as its constructor does. Its optimizer has the initial rates."""
+    for member in nested_schedulers(scheduler):
+        if hasattr(member, "last_epoch"):  # a `ChainedScheduler` has none
+            is_sequence = isinstance(member, torch.optim.lr_scheduler.SequentialLR)
+            member.last_epoch = 0 if is_sequence else -1
+        if hasattr(member, "T_i"):  # the period of warm restarts
+            member.T_i = member.T_0
+            member.T_cur = 0
+    for member in active_schedulers(scheduler):
+        member._initial_step()
 
 
 def schedule_lengths(scheduler: Any) -> list[int]:

@@ -150,6 +150,13 @@ class FrameworkCheckpointer:
         """Record that the framework has no limit on its epochs or steps. Local."""
         self._manager.position.has_known_end = False
 
+    def declare_length(self, epochs: float, max_steps: int) -> None:
+        """Record the training's length, which a positive `max_steps` decides. Local."""
+        counts_epochs = max_steps <= 0
+        end = epochs if counts_epochs else max_steps
+        history = self._manager.state.rescaler.history
+        history.declare_length(end, counts_epochs=counts_epochs, is_saved_loop=True)
+
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Add metric values to the next row of the metrics file. Local."""
         self._manager.reporter.metrics.add_values(values, samples=1.0)

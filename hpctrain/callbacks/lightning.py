@@ -160,6 +160,7 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             self._diversity,
             **objects,
         )
+        tracker.declare_length(trainer.max_epochs, trainer.max_steps)
         if trainer.max_epochs == -1 and trainer.max_steps == -1:  # -1 means no limit
             tracker.note_open_end()
         self._lock = None

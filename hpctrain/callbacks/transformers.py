@@ -272,6 +272,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
             schedule=schedule,
             trainer=self,
         )
+        self._tracker.declare_length(args.num_train_epochs, args.max_steps)
         self._tracker.call_on_close(self._leave_trainer)
         self._attributes = self._snapshot_attrs(kwargs["model"], self._tracker)
         (tracked,) = self._tracker.loaders

@@ -23,7 +23,7 @@ from tests.support.framework_runs import Noisy, net, run, stop
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
-def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
+def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3):
     """Return the epoch and the learning rate of each batch."""
     import lightning as L
 
@@ -47,7 +47,8 @@ def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
 
     steps = []
     trainer = L.Trainer(
-        max_epochs=3 if max_steps < 0 else -1, max_steps=max_steps, accelerator="cpu", devices=1,
+        max_epochs=epochs if max_steps < 0 else -1, max_steps=max_steps, accelerator="cpu",
+        devices=1,
         accumulate_grad_batches=accumulate, callbacks=[Track(out=out, comm=comm)], logger=False,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
@@ -55,7 +56,7 @@ def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
     return steps
 
 
-def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
+def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3):
     """Do the same as `lightning`, with the Trainer's own linear schedule."""
     import transformers as hf
 
@@ -74,7 +75,7 @@ def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1):
 
     steps = []
     args = hf.TrainingArguments(
-        str(out.parent / "hf"), num_train_epochs=3, max_steps=max_steps, learning_rate=0.02,
+        str(out.parent / "hf"), num_train_epochs=epochs, max_steps=max_steps, learning_rate=0.02,
         per_device_train_batch_size=1, gradient_accumulation_steps=accumulate, save_strategy="no",
         use_cpu=True, report_to=[], disable_tqdm=True,
     )  # fmt: skip
@@ -118,6 +119,15 @@ def test_other_data_on_the_same_world_size_is_refused(fit, tmp_path):
     with pytest.raises(RankError) as caught:
         run(fit, tmp_path / "run", 12, 1)
     assert isinstance(caught.value.__cause__, DataError)
+
+
+@pytest.mark.parametrize("fit", FITS)
+@pytest.mark.parametrize("stop_at", [None, 6])
+def test_an_extended_run_follows_the_schedule_of_its_new_length(fit, stop_at, tmp_path):
+    whole = run(fit, tmp_path / "whole", 4, 1, epochs=5)
+    run(fit, tmp_path / "parts", 4, 1, stop_at)
+    assert run(fit, tmp_path / "parts", 4, 1, epochs=5) == whole[stop_at or 12 :]
+    assert not read_resume_warnings(tmp_path / "parts")
 
 
 @pytest.mark.cross_product

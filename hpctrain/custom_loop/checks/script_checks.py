@@ -45,6 +45,7 @@ class ScriptChecks(LoopListener):
         if self._may_refuse and not self._position.step:
             refuse_late_creation(indices)
         self.untracked.watch_new_objects()
+        self._state.found.note_schedules()
         if self._checkpoints.phase is not Phase.TRAINING:
             self._state.found.restore_before_loop()
         self._carried.begin_loop(counts_steps=counts_steps)
@@ -59,6 +60,7 @@ class ScriptChecks(LoopListener):
         if self._may_refuse:
             refuse_additions(self._state, self._checkpoints.setup.list_added_parameters())
         self.untracked.warn_of_lost_state()
+        self._state.found.note_schedules()
         self._state.found.end_resume()
         self.untracked.warn_of_unsaved_objects()
         wrappers = self._state.loader_wrappers

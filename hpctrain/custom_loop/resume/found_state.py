@@ -22,6 +22,7 @@ from hpctrain import torch_compat
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.core.multi_optimizer import optimizer_params
 from hpctrain.custom_loop.resume import state_adapters
+from hpctrain.custom_loop.resume.declared_schedule import DeclaredSchedule
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
 from hpctrain.custom_loop.resume.untracked_objects import (
@@ -166,6 +167,14 @@ class FoundState:
             if found.category == "scheduler":
                 self._find_mover(found)
 
+    @never_raises
+    def note_schedules(self) -> None:
+        """Record the settings of new schedulers, before the loop can change them."""
+        for found in self.untracked.held:
+            if found.category == "scheduler" and count_steps(found.obj) <= 1:
+                schedule = DeclaredSchedule(min(found.paths, key=len), found.obj)
+                self._state.rescaler.history.note(schedule.label, schedule.settings)
+
     def restore(self, stored: State, *, at_batch: bool) -> None:
         """Restore the objects that exist by now, after the tracked ones.
 
@@ -198,6 +207,7 @@ class FoundState:
         objects = _match(entries, candidates, by_class=is_final)
         self.unrestored = []
         self.awaited = []
+        movers: list[ScheduleMover] = []
         for key, entry in entries.items():
             found = objects.get(int(key))
             reason = "the script had not created it by its first batch"
@@ -208,12 +218,16 @@ class FoundState:
                     if found.category != "scheduler":
                         self._load(found, self._stored.below(key), objects)
                     elif not is_inside_track:
-                        self._load_scheduler(found, self._stored.below(key), entry, move=is_final)
+                        movers += self._load_scheduler(found, self._stored.below(key), entry)
                     continue
             except Exception as error:  # the script may have been edited
                 reason = f"it no longer fits its saved state ({str(error).rstrip('.')})"
             if entry["is_lasting"]:
                 self.unrestored.append(Unrestored(entry, self._stored.below(key), reason))
+        # A move also changes the optimizer, so it must follow a restore of the optimizer.
+        if is_final:
+            for mover in movers:
+                mover.move()
         self.untracked.update(always=True)
 
     @never_raises
@@ -238,24 +252,24 @@ class FoundState:
         # It must be in the next checkpoint, even if it does not step before.
         self.untracked.optimizers.setdefault(found.obj, True)
 
-    def _load_scheduler(self, found: Found, part: State, entry: _Entry, *, move: bool) -> None:
+    def _load_scheduler(self, found: Found, part: State, entry: _Entry) -> list[ScheduleMover]:
+        """Restore a scheduler, and return its mover if it may have to be adapted."""
         scheduler = found.obj
         if scheduler not in self._loaded and self._is_placed_by_script(scheduler, entry):
-            return
+            return []
         self._loaded.add(scheduler)
-        if entry["is_computed"]:  # the script's settings stay, such as those of a longer run
+        if entry["is_computed"]:
+            self.computed.add(scheduler)
+        if entry["is_computed"] and self._state.rescaler.is_resized:  # the script converts its step
             tensors = [part.tensors[str(index)].tensor for index in range(len(part.tensors))]
             saved = deserialize(str(part.counters[CONTENT]), tensors)
             progress = saved.keys() & torch_compat.SCHEDULE_PROGRESS
             vars(scheduler).update({key: saved[key] for key in progress})
-            self.computed.add(scheduler)
-            return
+            return []
         mover = self._find_mover(found)
         self._build_adapter(found, {}).load_state(part)
-        # A move also changes the optimizer, so it must follow a restore of the optimizer.
         is_tracked = any(scheduler is obj for obj in self._state.objects.values())
-        if move and not is_tracked:
-            mover.move()
+        return [] if is_tracked else [mover]
 
     def _is_placed_by_script(self, scheduler: Any, entry: _Entry) -> bool:
         """Return True if the script's own resume code has brought a scheduler to its step."""

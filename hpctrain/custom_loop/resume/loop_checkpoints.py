@@ -130,6 +130,7 @@ class LoopCheckpoints:
         marks = self._restored.get(_RANDOM_MARKS, State())
         self.random_replay.begin_replay(marks, checkpoint.size, checkpoint.step)
         self.setup.restore_from_checkpoint(record)
+        state.rescaler.history.load_record(record, is_restart=is_restart)
         self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(record)
         self._data.compare(record, is_restart=is_restart)

@@ -34,6 +34,10 @@ class LoopRecord(TypedDict, total=False):
     """JSON: the fingerprint of each tracked loader's data."""
     lambdas: str
     """JSON: the numbers that each `LambdaLR` used in the job that saved it."""
+    schedules: str
+    """JSON: the settings with which that job created its schedulers."""
+    length: float
+    """The end that the last outermost loop, or a framework's training, had in that job."""
     requires_grad: str
     """JSON: the flags that the script has changed since `track`, by parameter."""
     bucket_orders: str

@@ -311,6 +311,10 @@ class ResumeManager:
         """
         loops = self.position.loops
         self.checkpoints.random_replay.observe_seeding()
+        if not loops.depth and not loops.is_before_saved_loop:
+            is_saved_loop = loops.next_loop == loops.outer_loop
+            history = self.state.rescaler.history
+            history.declare_length(end, counts_epochs=unit == "epoch", is_saved_loop=is_saved_loop)
         saved = loops.next_loop_start(start)
         if loops.is_before_saved_loop and saved < end:
             self.warnings.warn(

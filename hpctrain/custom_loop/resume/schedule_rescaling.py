@@ -18,6 +18,7 @@ from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.resume.epoch_scale import EpochScale
 from hpctrain.custom_loop.resume.loop_index_converter import LoopIndexConverter
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
+from hpctrain.custom_loop.resume.schedule_history import ScheduleHistory
 from hpctrain.custom_loop.resume.schedule_mover import ScheduleMover
 from hpctrain.errors import warn_user
 from hpctrain.runs.resume_warnings import ResumeWarnings
@@ -27,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 class ScheduleRescaler:
-    """Adapts the restored schedulers and loops to another world size, and reports what has changed.
+    """Adapts the restored schedulers and loops to another world size or length, and reports it.
 
     Create it before anything is restored. Every method but `compare_sizes` is local.
 
@@ -49,6 +50,7 @@ class ScheduleRescaler:
         self._loaders = loaders
         self._warnings = warnings
         self._scale = EpochScale()
+        self.history = ScheduleHistory()
         # A bound method would make a reference cycle, which keeps the optimizers alive.
         report = partial(_report, comm)
         self._schedules = self.create_mover(objects)
@@ -65,7 +67,8 @@ class ScheduleRescaler:
 
     def create_mover(self, objects: Mapping[str, Any]) -> ScheduleMover:
         """Return a mover for the schedulers among `objects`, which are not restored yet."""
-        return ScheduleMover(objects, self._scale, self._warnings, partial(_report, self._comm))
+        report = partial(_report, self._comm)
+        return ScheduleMover(objects, self._scale, self.history, self._warnings, report)
 
     @property
     def is_resized(self) -> bool:
@@ -80,14 +83,17 @@ class ScheduleRescaler:
             record: The loops of the checkpoint.
         """
         if old_ranks != self._comm.size:
-            self._schedules.saved_numbers = json.loads(record.get("lambdas", "{}"))
             changes = self._scale.measure(self._comm, self._loaders, old_ranks, record)
             _report(self._comm, changes)
 
     def checkpoint_entries(self) -> LoopRecord:
-        """Return the numbers from which another job can tell the length of each `LambdaLR`."""
-        numbers = self._schedules.numbers
-        return {"lambdas": json.dumps(numbers, sort_keys=True)} if numbers else {}
+        """Return the declarations from which another job can tell what has changed."""
+        entries = LoopRecord(length=self.history.length)
+        if self.history.declared:
+            entries["schedules"] = json.dumps(self.history.declared)
+        if numbers := self._schedules.numbers:
+            entries["lambdas"] = json.dumps(numbers, sort_keys=True)
+        return entries
 
     def move_schedules(self) -> None:
         """Move the schedulers to their new steps. Call it after each restore of the optimizers."""

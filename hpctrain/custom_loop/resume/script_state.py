@@ -367,7 +367,7 @@ class ScriptCheckpointState:
         return any(name in parts and o.lacks_param_groups(parts[name]) for name, o in optimizers)
 
     def rescale_schedules(self, parts: Mapping[str, State]) -> None:
-        """Adapt the schedulers that `restore_objects` has loaded to this world size. Local."""
+        """Adapt the schedulers that `restore_objects` has loaded to their new length. Local."""
         if not self._lacks_param_groups(parts):
             self.rescaler.move_schedules()
 

@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
 from hpctrain.custom_loop.resume import ddp_state
+from hpctrain.custom_loop.resume.declared_schedule import read_settings
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.runs.resume_warnings import ResumeWarnings
 
-_PROGRESS_KEYS = frozenset(
-    {"last_epoch", "_step_count", "_last_lr", "params", "param_names"}
-    | {"best", "num_bad_epochs", "cooldown_counter", "T_cur", "T_i"}
-)
-"""State entries that are not hyperparameters, even if the script restored its objects itself."""
-_MAX_SETTINGS = 500
 _MAX_SHOWN = 3
 
 Hyperparameters = dict[str, dict[str, Any]]
@@ -112,7 +107,8 @@ class InitialSettingsSnapshot:
     ) -> bool:
         """Return True if a setting's difference may come from training, not from an edit.
 
-        That happens if the loop changes the value, and the script loads its own checkpoint.
+        That happens if the loop changes the value, and the script loads its own checkpoint. A
+        scheduler that has taken its new settings needs no warning either.
 
         Loading leaves an optimizer's `defaults` as they are, so these still show a real change.
         """
@@ -161,7 +157,7 @@ def _collect_hyperparameters(state: ScriptCheckpointState) -> Hyperparameters:
             name = f"{name} ({type(adapter.obj).__name__})"
             values = adapter.state_dict()
         if values is not None:
-            by_object[name] = dict(list(_flatten_scalars(values, ""))[:_MAX_SETTINGS])
+            by_object[name] = read_settings(values)
     return by_object
 
 
@@ -181,18 +177,3 @@ def _initial_param_group_settings(group: Mapping[str, Any]) -> dict[str, Any]:
     `lr` is left out if a scheduler has already changed it.
     """
     return {key: value for key, value in group.items() if key != "lr" or "initial_lr" not in group}
-
-
-def _flatten_scalars(value: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield (path, value) for each number and string in nested containers."""
-    if isinstance(value, Mapping):
-        for key, entry in value.items():
-            if key not in _PROGRESS_KEYS:
-                yield from _flatten_scalars(entry, f"{path}.{key}".removeprefix("."))
-    elif isinstance(value, (list, tuple)):
-        for index, entry in enumerate(value):
-            yield from _flatten_scalars(entry, f"{path}[{index}]")
-    elif isinstance(value, Tensor) and not value.dim():
-        yield path, value.item()
-    elif isinstance(value, (bool, int, float, str)):
-        yield path, value

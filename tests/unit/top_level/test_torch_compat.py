@@ -278,6 +278,19 @@ def test_lr_schedulers_have_the_attributes_that_hpctrain_reads():
     assert found >= {*compat._LENGTHS, *compat.SCHEDULE_SETTINGS, *compat.SCHEDULE_PROGRESS}
 
 
+def test_a_scheduler_restarts_with_its_first_member():
+    lr = torch.optim.lr_scheduler
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0)
+    first, second = lr.LinearLR(optimizer, 0.5), lr.StepLR(optimizer, 3)
+    sequence = lr.SequentialLR(optimizer, [first, second], [1])
+    optimizer.step()
+    sequence.step()
+    assert compat.active_schedulers(sequence) == [second]
+    compat.restart_scheduler(sequence)
+    assert compat.active_schedulers(sequence) == [first]
+    assert (first.last_epoch, optimizer.param_groups[0]["lr"]) == (0, 0.5)
+
+
 def test_the_default_store_is_that_of_the_process_group():
     store = dist.HashStore()
     dist.init_process_group("gloo", store=store, rank=0, world_size=1)

@@ -112,9 +112,10 @@ def test_changed_settings_are_reported_with_both_values(tmp_path):
     once(script(0.1, 12), tmp_path, 3)
     once(later := script(0.2, 24), tmp_path)
     cosine, optimizer = (text for _, text in read_resume_warnings(tmp_path))
-    assert "T_max was 12 and is now 24" in cosine
+    assert "base_lrs[0] was 0.1 and is now 0.2" in cosine
+    assert "T_max" not in cosine
     assert "initial_lr was 0.1 and is now 0.2. The checkpoint's settings replace" in optimizer
-    assert (later.given["cosine"].T_max, later.optimizer.param_groups[0]["lr"]) == (12, 0.1)
+    assert (later.given["cosine"].T_max, later.optimizer.param_groups[0]["lr"]) == (24, 0.1)
 
 
 class Accumulates(Script):
