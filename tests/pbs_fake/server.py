@@ -252,6 +252,8 @@ class Pbs:
             over = limit_s is not None and time.monotonic() - begin > limit_s
             if awaited := self.settings.get("limit_waits_for"):  # however slow the machine is
                 over = over and Path(awaited).exists()
+                if over:  # the next job must not be ended for this one's file
+                    Path(awaited).unlink()
             deleted = self.job(task).get("deleted")
             if over or deleted:
                 self._end_gently(process)
