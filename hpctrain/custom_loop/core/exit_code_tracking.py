@@ -46,20 +46,25 @@ class _BuiltinFunction(ctypes.Structure):
     )
 
 
-@cache
 def record_exit_codes() -> None:
     """Record the code of the `SystemExit` that ends this process, wherever it is raised."""
     if sys.version_info >= (3, 12):
-        monitoring = sys.monitoring
-        tool = 3 if monitoring.get_tool(4) else 4  # the two numbers that Python does not reserve
-        monitoring.use_tool_id(tool, "hpctrain")
-        monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _on_unwind)
-        monitoring.set_events(tool, monitoring.events.PY_UNWIND)
+        _watch_unwinding()
     else:
         _watch_code_attribute()
         # There, `sys.exit` creates no exception object unless a handler needs one.
         _redirect_builtin(sys.exit, _raise_exit)
         sys.exit = _raise_exit
+
+
+@cache
+def _watch_unwinding() -> None:
+    """Have Python report each exception that leaves a frame."""
+    monitoring = sys.monitoring  # type: ignore[attr-defined, unused-ignore]
+    tool = 3 if monitoring.get_tool(4) else 4  # the two numbers that Python does not reserve
+    monitoring.use_tool_id(tool, "hpctrain")
+    monitoring.register_callback(tool, monitoring.events.PY_UNWIND, _on_unwind)
+    monitoring.set_events(tool, monitoring.events.PY_UNWIND)
 
 
 def _on_unwind(_code: object, _offset: int, error: BaseException) -> None:
@@ -76,6 +81,7 @@ def _record_uncaught(request: SystemExit) -> None:
         record_exit(request)
 
 
+@cache
 def _watch_code_attribute() -> None:
     """Replace `SystemExit.code` with a property that notices the interpreter's own reading."""
     (attributes,) = gc.get_referents(vars(SystemExit))  # the dictionary behind the read-only view
