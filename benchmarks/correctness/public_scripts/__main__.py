@@ -4,9 +4,15 @@
 
 FOLDER holds a clone of each repository in `scripts.toml`, by its name. Needs root, and `pip install
 accelerate boto3 datasets hydra-core lightning peft pillow requests tensorboard transformers`. Each
-script trains on two ranks over Gloo: undisturbed; stopped by SIGUSR1 at a random step; and under
-SLURM on virtual nodes, one of which is lost at a random step. All updates must have the samples and
-leave the parameters of the undisturbed run, bit for bit.
+script trains on two ranks over Gloo in these ways:
+
+- undisturbed, with a seed;
+- "stopped": by SIGUSR1, at two random steps;
+- "node lost": under SLURM on virtual nodes, one of which is lost at a random step;
+- "unseeded": stopped twice without the seed, which must not be refused.
+
+The seeded runs must have the samples, parameters and saved tensors of the undisturbed run, bit for
+bit. The results that only the undisturbed run has printed are listed.
 """
 
 from __future__ import annotations
@@ -14,13 +20,18 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import signal
+import re
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
+
+import torch
+from safetensors.torch import load_file
+from torch.utils._pytree import tree_leaves
 
 from hpctrain.config.toml_read import parse_toml
 from hpctrain.errors import EXIT_STOPPED
@@ -32,7 +43,9 @@ from tests.cluster.slurm_requeue import at_once, requeued
 
 HERE = Path(__file__).parent
 MIN_DURATION_S = 20.0
-"""Minimum duration of a training that is to be interrupted."""
+"""Minimum duration of a training that is to lose a node."""
+WAYS = ("stopped", "node lost", "unseeded")
+_RESULT = re.compile(r"(?:loss|accuracy|epoch \d+)[\s:='\"│]+\d+\.\d+", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -84,18 +97,37 @@ class ScriptRun:
             **script.environment,
         }
 
-    def start(self) -> subprocess.Popen[bytes]:
-        """Launch the script on two ranks on this machine."""
+    def start(self, stop_at: int = 0) -> subprocess.Popen[bytes]:
+        """Launch the script on two ranks on this machine, to stop after `stop_at` more updates."""
+        environment = os.environ | self.environment | {"STOP_AT": str(stop_at)}
         run = ["hpctrain", "run", "--ddp", "--out=run", "--", *self.command]
         with (self.folder / "log").open("a") as log:
             return subprocess.Popen(
                 [str(ROOT / "tools" / "launch"), "2", "--", *run],
-                cwd=self.folder, env=os.environ | self.environment, stdout=log, stderr=log,
+                cwd=self.folder, env=environment, stdout=log, stderr=log,
             )  # fmt: skip
 
     def updates_by_launch(self, rank: int) -> list[list[str]]:
         """Return a rank's logged update hashes, as one list per launch."""
         return [file.read_text().splitlines() for file in sorted(self.updates.glob(f"*-{rank}"))]
+
+    def saved_tensors(self) -> dict[Path, list[torch.Tensor]]:
+        """Return the tensors of each file that the script itself has saved."""
+        saved = {}
+        for file in self.folder.rglob("*"):
+            name = file.relative_to(self.folder)
+            if name.parts[0] in ("run", "cache") or (self.folder / name.parts[0]).is_symlink():
+                continue
+            if file.suffix == ".safetensors":
+                saved[name] = list(load_file(file).values())
+            elif file.suffix in (".pt", ".pth", ".ckpt"):
+                content = torch.load(file, weights_only=False)
+                saved[name] = list(filter(torch.is_tensor, tree_leaves(content)))
+        return saved
+
+    def printed_results(self) -> set[str]:
+        """Return the losses and accuracies that the launches on this machine have printed."""
+        return set(_RESULT.findall((self.folder / "log").read_text(errors="replace")))
 
     def wait_for_update(self, update: int, runs: Callable[[], bool]) -> None:
         """Wait until the first launch has made the given number of updates."""
@@ -105,13 +137,10 @@ class ScriptRun:
             time.sleep(0.3)
 
 
-def stop_and_resume(training: ScriptRun, at: int) -> None:
-    """Send SIGUSR1 to the training at update `at`, then resume it to the end."""
-    job = training.start()
-    training.wait_for_update(at, lambda: job.poll() is None)
-    job.send_signal(signal.SIGUSR1)
-    codes = job.wait(), training.start().wait()
-    if codes != (EXIT_STOPPED, 0):
+def stop_and_resume(training: ScriptRun, stops: Sequence[int]) -> None:
+    """Stop each launch after its number of updates in `stops`, then resume to the end."""
+    codes = [training.start(stop_at).wait() for stop_at in (*stops, 0)]
+    if codes != [EXIT_STOPPED] * len(stops) + [0]:
         raise RuntimeError(f"ended with {codes}")
 
 
@@ -135,31 +164,65 @@ def lose_node(training: ScriptRun, at: int, slurm: Slurm) -> None:
 def compare_updates(baseline: ScriptRun, other: ScriptRun, ranks: int = 2) -> str:
     """Compare a resumed run's updates with an uninterrupted run's, and return the verdict."""
     for rank in reversed(range(ranks)):
-        [expected], (first, last) = baseline.updates_by_launch(rank), other.updates_by_launch(rank)
+        [expected] = baseline.updates_by_launch(rank)
+        *stopped, last = other.updates_by_launch(rank)
+        earlier = [update for launch in stopped for update in launch]
         begins = len(expected) - len(last)
-        if expected != expected[:begins] + last or expected[: len(first)] != first:
+        if expected != expected[:begins] + last or expected[: len(earlier)] != earlier:
             return f"DIFFERS on rank {rank}"
-        if not 0 < begins <= len(first):
-            return f"DID NOT GO ON: {len(first)} updates, then from {begins}"
-    return f"{len(first)} + {len(last)} updates, equal"
+        if not 0 < begins <= len(earlier):
+            return f"DID NOT GO ON: {len(earlier)} updates, then from {begins}"
+    return " + ".join(str(len(launch)) for launch in (*stopped, last)) + " updates, equal"
 
 
-def check_script(script: Script, sources: Path, folder: Path, slurm: Slurm) -> None:
-    """Run a script uninterrupted, with a stop and with a lost node, and print the comparisons."""
+def compare_files(baseline: ScriptRun, other: ScriptRun) -> str:
+    """Compare the files of tensors that a script has saved in two runs, and return the verdict."""
+    expected, found = baseline.saved_tensors(), other.saved_tensors()
+    differing = set(expected) ^ set(found)
+    for name in set(expected) & set(found):
+        has_same_length = len(expected[name]) == len(found[name])
+        if not has_same_length or not all(map(torch.equal, expected[name], found[name])):
+            differing.add(name)
+    if differing:
+        return f"FILES DIFFER: {', '.join(sorted(map(str, differing)))}"
+    return f"{len(expected)} files, equal"
+
+
+def compare_printed_results(baseline: ScriptRun, other: ScriptRun) -> str:
+    """Say which of an uninterrupted run's results another run has not printed."""
+    expected = baseline.printed_results()
+    if missing := expected - other.printed_results():
+        return f"NOT PRINTED: {sorted(missing)} of {len(expected)}"
+    return f"{len(expected)} printed results, equal"
+
+
+def check_script(
+    script: Script, sources: Path, folder: Path, ways: Sequence[str], slurm: Slurm | None
+) -> None:
+    """Run a script uninterrupted and in each of `ways`, and print the comparisons."""
     rng = random.Random(script.command[0])
     baseline = ScriptRun(script, sources, folder / "whole", 0.0)
     if code := baseline.start().wait():
         raise RuntimeError(f"ended with {code}")
     count = len(baseline.updates_by_launch(0)[0])
     print(f"{folder.name}: {len(script.lines)} lines, {count} updates", flush=True)
-    for name in ("stopped", "node lost"):
-        training = ScriptRun(script, sources, folder / name.split()[0], MIN_DURATION_S / count)
-        at = rng.randint(count // 4, count * 3 // 4)
-        if name == "stopped":
-            stop_and_resume(training, at)
+    stops = [rng.randint(max(count // 6, 1), count // 3) for _ in range(2)]
+    for way in ways:
+        pause_s = MIN_DURATION_S / count if way == "node lost" else 0.0
+        training = ScriptRun(script, sources, folder / way.split()[0], pause_s)
+        if way == "unseeded":
+            training.environment["UNSEEDED"] = "1"
+            stop_and_resume(training, stops)
+            verdicts = ["complete"]
+        elif way == "stopped":
+            stop_and_resume(training, stops)
+            comparisons = (compare_updates, compare_files, compare_printed_results)
+            verdicts = [compare(baseline, training) for compare in comparisons]
         else:
-            lose_node(training, at, slurm)
-        print(f"  {name}: {compare_updates(baseline, training)}", flush=True)
+            assert slurm is not None
+            lose_node(training, sum(stops), slurm)
+            verdicts = [compare_updates(baseline, training), compare_files(baseline, training)]
+        print(f"  {way}: {'; '.join(verdicts)}", flush=True)
         for _, text in read_resume_warnings(training.folder / "run"):
             print(f"    warning: {text}", flush=True)
 
@@ -168,18 +231,24 @@ def main() -> None:
     """Check the scripts named on the command line, or all of them."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--sources", type=Path, required=True, help="folder with the clones")
+    parser.add_argument("--way", action="append", choices=WAYS, help="default: all")
     parser.add_argument("names", nargs="*", metavar="NAME")
     args = parser.parse_args()
     from benchmarks.correctness.public_scripts import materials  # which needs packages
 
+    ways = args.way or WAYS
     table = parse_toml((HERE / "scripts.toml").read_text(), "scripts.toml")
     with tempfile.TemporaryDirectory(prefix="public.") as work:
         materials.write_materials(Path(work, "materials"))
-        with Cluster.up(3, shared=[Path(work)]) as cluster, Slurm(cluster) as slurm:
+        with ExitStack() as stack:
+            slurm = None
+            if "node lost" in ways:
+                cluster = stack.enter_context(Cluster.up(3, shared=[Path(work)]))
+                slurm = stack.enter_context(Slurm(cluster))
             for name in args.names or table:
                 folder = Path(work, name)
                 try:
-                    check_script(Script(**table[name]), args.sources, folder, slurm)
+                    check_script(Script(**table[name]), args.sources, folder, ways, slurm)
                 except RuntimeError as error:
                     logs = sorted(folder.rglob("*log"), key=lambda log: log.stat().st_mtime)
                     tail = logs[-1].read_text(errors="replace")[-2000:] if logs else ""

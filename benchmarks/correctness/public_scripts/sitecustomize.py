@@ -19,7 +19,8 @@ def log_updates(folder: Path, pause_s: float) -> None:
     from torch.nn.modules.module import register_module_forward_pre_hook
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    torch.manual_seed(0)  # scripts that draw data or models would have others at each start
+    if "UNSEEDED" not in os.environ:
+        torch.manual_seed(0)  # two runs of a script that draws data or models would differ
     file, inputs = folder / f"{time.time_ns()}-{os.environ['RANK']}", hashlib.sha256()
 
     def add(digest: Any, tensor: Any) -> None:
