@@ -62,6 +62,7 @@ raises:*) IFS=: read -r _ kind node code <<<"$step"
         "$kind" "$code" "$node" >"$HPCTRAIN_REPORTS/1.json"
     exit "$code" ;;
 kill) kill -9 $$ ;;
+all-nodes) install -D /dev/null "$HPCTRAIN_REPORTS/all-nodes"; kill -9 $$ ;;
 wait) trap 'asked=yes' USR1 ;;
 file) ;;
 qdel) qdel "$PBS_JOBID" ;;

@@ -141,6 +141,7 @@ VARIABLES: dict[str, dict[str, str]] = {
         "GPU has failed.",
         "HPCTRAIN_STOP_SIGNAL": "The `--stop-signal` of a program that runs with `--checkpoints`.",
         "HPCTRAIN_STALL": "The value of `--stall` in seconds, or `0` if it is off.",
+        "HPCTRAIN_MIN_NODES": "The value of `--min-nodes`, if the job may continue on fewer nodes.",
         "HPCTRAIN_REPORTS": "The folder in which a failing rank describes its exception. After a "
         "failure, the job script kills the processes that have this attempt's value.",
         "HPCTRAIN_PALS_SIZE": "The number of ranks, for a PALS that sets no `PMI_SIZE`.",

@@ -19,6 +19,7 @@ from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
 from hpctrain.custom_loop.resume.phases import TRANSITIONS, Phase, Place
 from hpctrain.custom_loop.resume.random_replay import START, RandomReplay
+from hpctrain.custom_loop.resume.rank_offsets import RankOffsetCheck
 from hpctrain.custom_loop.resume.script_state import ScriptCheckpointState
 from hpctrain.custom_loop.resume.setup_change_detection import InitialSettingsSnapshot
 from hpctrain.errors import warn_user
@@ -75,6 +76,7 @@ class LoopCheckpoints:
         self.worker_starts = PersistentWorkerStarts()
         self.random_replay = RandomReplay(comm, state.objects, state.gpu)
         self._data = DataChangeCheck(comm, state.loaders, setup.warnings)
+        self.offsets = RankOffsetCheck(comm, state, run_manager.resume_checkpoint, setup.warnings)
         self._phase = Phase.TRAINING
         self._restored: dict[str, State] = {}
         """The loaded checkpoint, kept during the replay."""
@@ -131,7 +133,8 @@ class LoopCheckpoints:
         self.random_replay.begin_replay(marks, checkpoint.size, checkpoint.step)
         self.setup.restore_from_checkpoint(record)
         state.rescaler.history.load_record(record, is_restart=is_restart)
-        self._restore(self._restored, at_batch=False)
+        with self.offsets.watch_restore():
+            self._restore(self._restored, at_batch=False)
         self.setup.warn_of_changes(record)
         self._data.compare(record, is_restart=is_restart)
         self._position.loops.load_record(record)
@@ -199,7 +202,8 @@ class LoopCheckpoints:
         self.setup.restore_requires_grad(self._record)
         # The script may have wrapped its model again, at the start of the interrupted epoch.
         self._state.restore_ddp_buckets(self._record.get("bucket_orders", "[]"))
-        self._restore(self._restored, at_batch=True)
+        with self.offsets.watch_restore():
+            self._restore(self._restored, at_batch=True)
         self._data.refuse_changes()
         self.has_unsaved_update = False
         if self._record.get("at_join") and self._position.step:

@@ -402,6 +402,8 @@ class ResumeManager:
         self._rng.reseed_rnn_dropout()
         step = self.position.step
         self.listener.on_batch(loader)
+        if self.checkpoints.offsets.awaits_first_step:
+            self.checkpoints.offsets.on_batch(step)
         if self.measurement:
             self.measurement.on_batch_boundary(is_last=self.position.next_batch_is_last(loader))
         if loader is not None and self.position.has_read_last_batch(loader):

@@ -38,7 +38,7 @@ def find_in_variables(kinds: tuple[type, ...]) -> list[tuple[Any, set[str]]]:
     """
     found: dict[int, tuple[Any, set[str]]] = {}
     visited: set[int] = set()
-    queue = deque((path, value, 0) for path, value in _list_variables())
+    queue = deque((path, value, 0) for path, value in list_variables())
     while queue:
         path, value, depth = queue.popleft()
         kind = type(value)  # `isinstance` would ask a lazy proxy for its `__class__`
@@ -49,14 +49,14 @@ def find_in_variables(kinds: tuple[type, ...]) -> list[tuple[Any, set[str]]]:
         if is_exhausted or id(value) in visited or issubclass(kind, _LEAF_TYPES):
             continue
         visited.add(id(value))
-        for key, member in _list_members(value):
+        for key, member in list_members(value):
             # Numbers and strings make up most of the data, and must not use up the limit.
             if not issubclass(type(member), _LEAF_TYPES):
                 queue.append((f"{path}.{key}", member, depth + 1))
     return list(found.values())
 
 
-def _list_variables() -> Iterator[tuple[str, Any]]:
+def list_variables() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the calling frames, beginning with the outermost one."""
     frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
     modules: set[str] = set()
@@ -76,7 +76,7 @@ def _list_variables() -> Iterator[tuple[str, Any]]:
                 yield f"{frame.f_code.co_name}.{name}", value
 
 
-def _list_members(value: Any) -> Iterable[tuple[object, Any]]:
+def list_members(value: Any) -> Iterable[tuple[object, Any]]:
     """Return the items, attributes or captured variables of an object, by their keys."""
     kind = type(value)
     if issubclass(kind, dict):

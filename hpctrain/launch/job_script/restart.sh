@@ -252,6 +252,7 @@ run_attempt() {
     local -x HPCTRAIN_REPORTS=$reports
     local -x HPCTRAIN_FAILED_NODES=$reports.nodes
     local -x HPCTRAIN_CODE=$code
+    [ "$min_nodes" -ge "$nodes" ] || local -x HPCTRAIN_MIN_NODES=$min_nodes
     # The user's own choice wins. That of the probe stays local, or a follow-up job would inherit it.
     [ -z "$probed_network" ] || local -x HPCTRAIN_NETWORK=${HPCTRAIN_NETWORK:-$probed_network}
     status_before=$(print_status)

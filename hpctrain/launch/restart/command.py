@@ -64,6 +64,7 @@ from hpctrain.runs.run_folder import RunFolder
 from hpctrain.runs.stall_history import STALLS_FILE
 from hpctrain.transport.failure_detection.failure_kinds import exit_code_for_exception
 from hpctrain.transport.failure_detection.failure_reports import (
+    ALL_NODES_FILE,
     CANNOT_CONNECT,
     OPEN_END_FILE,
     FailureReport,
@@ -166,6 +167,8 @@ def _decide_after_attempt(variables: _Variables) -> None:
     history_file = _history_file(variables, variables["job_id"])
     history = read_history(history_file) or History()
     attempt = _read_attempt(variables)
+    if attempt.needs_all_nodes:
+        history = replace(history, needs_all_nodes=True)
     if own := _measure_own_progress(variables, history):
         attempt = _add_own_progress(variables, attempt, own, history)
         history = replace(history, positions=own.positions)
@@ -374,6 +377,7 @@ def _read_attempt(variables: _Variables) -> Attempt:
         progress=progress,
         shows_progress=first_training.checkpoints.is_dir(),
         has_open_end=Path(variables["reports"], OPEN_END_FILE).exists(),
+        needs_all_nodes=Path(variables["reports"], ALL_NODES_FILE).exists(),
         stopped_by_user=bool(variables["user_stop"]),
         is_superseded=_is_held_by_another_job(folder.path, variables["job_id"]),
         no_progress_advice=advice,

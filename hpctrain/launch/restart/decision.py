@@ -99,6 +99,8 @@ class Attempt:
     """True if hpctrain sees the program's checkpoints."""
     has_open_end: bool = False
     """True if the training loop has no end that hpctrain knows."""
+    needs_all_nodes: bool = False
+    """True if the ranks have reported that the run cannot resume on fewer nodes."""
     may_start_over: bool = False
     """True if the new checkpoint could also be that of a program that has started over."""
     stopped_by_user: bool = False
@@ -353,7 +355,7 @@ def _may_need_all_nodes(attempt: Attempt, limits: Limits) -> bool:
     if cause is None or len(attempt.active_nodes) >= limits.nodes:
         return False
     is_refusal = cause.kind in ("permanent", "error") and cause.step is None
-    return is_refusal or cause.kind == "memory"
+    return is_refusal or attempt.needs_all_nodes or cause.kind == "memory"
 
 
 def _list_repeatable_errors(attempt: Attempt) -> list[FailureReport]:

@@ -30,7 +30,7 @@ class History:
     idle_time_limits: int = 0
     """The number of time limits since the last progress."""
     needs_all_nodes: bool = False
-    """True once the run has failed to resume on fewer nodes."""
+    """True once the run is known not to resume on fewer nodes."""
     steps_to_pass: dict[str, int] = field(default_factory=dict)
     """For each retried error, the step that a checkpoint must exceed before it is retried again."""
     exceptions: list[str] = field(default_factory=list)

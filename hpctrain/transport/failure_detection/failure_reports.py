@@ -36,6 +36,10 @@ REPORTS_ENV = "HPCTRAIN_REPORTS"
 """Names the attempt's folder of reports. The name ends with "-" and the attempt's number."""
 OPEN_END_FILE = "open-end"
 """A marker file in the reports folder, present if hpctrain does not know when training ends."""
+MIN_NODES_ENV = "HPCTRAIN_MIN_NODES"
+"""Set only in a job that may continue on fewer nodes."""
+ALL_NODES_FILE = "all-nodes"
+"""A marker file in the reports folder, present if the run cannot resume on fewer nodes."""
 CANNOT_CONNECT = "the nodes cannot reach each other"
 """Begins the `origin` of a failure in MPI's first messages."""
 _KILLED_FILE = "killed"
@@ -154,6 +158,12 @@ def report_if_killed(text: str) -> Iterator[None]:
 def report_open_end() -> None:
     """Tell the job script, if there is one, that this training may never end."""
     if file := _create_file(OPEN_END_FILE):
+        file.close()
+
+
+def report_need_for_all_nodes() -> None:
+    """Tell the job script, if there is one, that this run cannot resume on fewer nodes."""
+    if file := _create_file(ALL_NODES_FILE):
         file.close()
 
 

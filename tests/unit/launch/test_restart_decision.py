@@ -176,6 +176,13 @@ def test_a_run_that_cannot_resume_on_fewer_nodes_returns_to_the_queue():
     assert job.fail(refusal, saved=9) == "exit"
 
 
+def test_a_refusal_of_fewer_nodes_at_the_first_batch_returns_to_the_queue_too():
+    job = Job(min_nodes=3)
+    refusal = FailureReport("permanent", 78, "n1", 9, "ConfigError in rank_offsets.py:1")
+    assert job.fail(healthy=NODES[:3], saved=9) == "restart"
+    assert job.fail(refusal, saved=9, needs_all_nodes=True) == "requeue"
+
+
 def test_a_crash_counts_against_its_node_unless_another_failure_explains_it():
     job = Job(nodes=3, min_nodes=3, retry_errors=False)
     assert (job.fail(CRASH, launcher_code=134), job.active) == ("restart", ["n1", "n3", "n4"])

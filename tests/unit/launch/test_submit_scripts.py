@@ -262,6 +262,18 @@ def test_min_nodes_allows_a_restart_on_fewer_nodes(fakes, tmp_path):
         replace(JOB, nodes=3, min_nodes=4)
 
 
+def test_a_run_that_needs_all_nodes_returns_to_the_queue_despite_min_nodes(fakes, tmp_path):
+    dead = '#!/bin/bash\ncase "$*" in *"--nodelist=n2 bash "*) exit 1 ;; esac\n'
+    fakes.add("srun", LAUNCHER.replace("#!/bin/bash\n", dead))
+    script = render_job_script(replace(JOB, nodes=3, min_nodes=2), SLURM)
+    fakes.plan("all-nodes")
+    _, output = fakes.run(script, tmp_path, SLURM_JOB_NODELIST="n1,n2,n3")
+    assert fakes.environment()["HPCTRAIN_MIN_NODES"] == "2"
+    assert fakes.n_launches == 1
+    assert "only 2 of 3 nodes are healthy" in output
+    assert "requeue" in fakes.recorded_argv("scontrol")
+
+
 def test_options_that_the_scheduler_or_launcher_cannot_support_are_refused():
     for site, change in (
         (Site(scheduler="slurm", launcher="mpirun"), {"spare": 1}),
