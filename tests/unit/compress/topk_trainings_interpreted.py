@@ -71,6 +71,6 @@ def test_all_of_adams_defaults_train_as_with_torch_and_resume(monkeypatch, tmp_p
         load_file(checkpoint(f, STEPS) / "replicated.safetensors") for f in (fused, changed)
     )
     weights = [key for key in own if key.startswith("model/")]
-    assert weights
-    for key in weights:
-        torch.testing.assert_close(own[key], other[key], rtol=1e-2, atol=1e-3)
+    differences = torch.cat([(own[key] - other[key]).flatten() for key in weights])
+    # Rounding can swap two entries at the selection's threshold. One then waits in the residual.
+    assert (differences.abs() > 1e-6).sum() <= 0.001 * len(differences)
