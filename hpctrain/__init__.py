@@ -76,6 +76,10 @@ importlib.import_module("hpctrain.control.stop_request").catch_sigusr1_during_im
 # Records the working directory, which a script may change before it calls `track`.
 importlib.import_module("hpctrain.custom_loop.core.env_vars")
 importlib.import_module("hpctrain.custom_loop.core.exit_code_tracking").record_exit_codes()
+# An unseeded script that continues a run gets the random numbers of that run's first job.
+importlib.import_module("hpctrain.custom_loop.core.first_draws").FIRST_DRAWS.begin(
+    precedes_script=False
+)
 # OpenMP pins a rank when torch is imported. Most processes skip this import.
 if any(name.startswith(("OMP_P", "GOMP_CPU", "KMP_")) for name in os.environ):
     importlib.import_module("hpctrain.host.openmp_binding").release_openmp_binding_of_rank()

@@ -5,7 +5,7 @@ Each needs the live object, which calls its function as it loads its state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from hpctrain.state import CONTENT, State
@@ -23,6 +23,11 @@ def upgrade_loader_position(state: dict[str, Any], batches_per_step: int) -> dic
         # One range of passes, given by its start and its stop.
         peeks = [0, peeks] if peeks else []
     return counts | state | {"looks": peeks}
+
+
+def may_draw_data_in_each_job(fingerprint: Mapping[str, Any]) -> bool:
+    """Return True if a loader's ranks had their own data, whose seeds 0.12.0 did not store."""
+    return fingerprint.get("repeated") == [] and not fingerprint["is_common"]
 
 
 def name_bucket_order(order: Sequence[str | int], names: Sequence[str]) -> list[str]:

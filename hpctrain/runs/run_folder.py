@@ -6,6 +6,7 @@
     metrics.jsonl                   the metrics log (metrics/metrics_file.py)
     batch_plan.jsonl                the batch policy's decisions (metrics/batch_size_log.py)
     logs/rank-00000.log             one log per rank (log_files.py)
+    seeds/rank-0.json               a script's first random states (custom_loop/core/first_draws.py)
     claims/00000001/                the lease that locks the folder for one job (lock/lease.py)
     checkpoints/step-00000100/      (checkpoint/manifest.py)
     tokens.npz                      the tokens of a text table, which a resume reuses

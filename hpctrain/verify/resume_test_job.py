@@ -37,6 +37,7 @@ from hpctrain.verify.training_trace import TrainingTrace
 from hpctrain.verify.trial_files.protection import protect_files
 from hpctrain.verify.truncate_epochs import shorten_epochs
 
+_FIRST_SEED = 1000
 _MAX_EPOCHS = 12
 _MAX_UPDATES = 400
 """The uninterrupted run ends after this many epochs or updates at the latest."""
@@ -66,7 +67,7 @@ class ResumeJobSettings:
     batches_per_update: int
     """The number of micro-batches per update."""
     seed: int
-    """The seed for the RNGs that the script does not seed itself."""
+    """The hash seed of this job."""
     stop_after: int = 0
     """The update of this job after which SIGUSR1 is raised; 0 for none."""
     last_update: int = 0
@@ -156,7 +157,7 @@ class ResumeJobRecorder:
         monkeypatch(torch, "save", self._record_saved_file)
         if updates := self._plan.updates_per_epoch:
             shorten_epochs(updates, self._plan.batches_per_update, self._on_epoch_shortened)
-        _seed_unseeded_rngs(self._plan.seed + self._rank)
+        _seed_unseeded_rngs(_FIRST_SEED + self._rank)  # a run's jobs all begin with the same draws
 
     def _record_saved_file(self, save: Any, obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
         """Record the name of a file that the script saves before its next optimizer step."""

@@ -23,7 +23,7 @@ _SLOW_UPDATE_S = 0.8
 _NO_STOP = 0
 """The stop step of the last job, which runs to the end without being stopped."""
 _SEED_STRIDE = 1000
-"""The distance between the seeds of successive jobs, to which each rank adds its number."""
+"""The distance between the hash seeds of successive jobs."""
 
 
 def run_resume_test(

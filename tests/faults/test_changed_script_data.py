@@ -30,7 +30,7 @@ for epoch in track.epochs(2):
 """
 
 
-def test_a_requeue_accepts_new_noise_but_not_a_sorted_table(jobs):
+def test_a_requeue_repeats_unseeded_noise_but_refuses_a_sorted_table(jobs):
     noisy = 'numpy.load("table.npy") + numpy.random.default_rng().random((24, 3))'
     (jobs.folder / "train.py").write_text(SCRIPT.replace('numpy.load("table.npy")', noisy))
     table = np.random.default_rng(0).random((24, 3))

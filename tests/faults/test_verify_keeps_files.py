@@ -80,8 +80,9 @@ with open("log.txt", "a", buffering=1) as log:
 TRACKS_AND_LOADS = """
 if sys.argv[1:]:
     model.load_state_dict(torch.load("last.pt"))
+data = TensorDataset(torch.randn(16, 4, generator=torch.Generator().manual_seed(0)))
 sync = hpctrain.attach(model, optimizer)
-loader = hpctrain.share(DataLoader(TensorDataset(torch.randn(16, 4)), 4))
+loader = hpctrain.share(DataLoader(data, 4))
 sync.track(loader=loader)
 for epoch in sync.epochs(3):
     train_epoch(model, loader)

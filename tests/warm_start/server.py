@@ -186,6 +186,9 @@ def run_command(request: Request) -> None:
     sys.orig_argv = request["command"]
     first, *rest = sys.orig_argv[1:]
     sys.argv = [first, *(rest[1:] if first in ("-c", "-m") else rest)]
+    if module := sys.modules.get("hpctrain.custom_loop.core.first_draws"):
+        sys.modules["hpctrain.custom_loop.core.env_vars"]._capture_working_directory()
+        module.FIRST_DRAWS.begin(precedes_script=False)  # as `import hpctrain` does
     front, *extra = search_path(request)
     sys.path[:1] = extra
     if any(os.path.exists(os.path.join(folder, "sitecustomize.py")) for folder in extra):

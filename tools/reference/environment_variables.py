@@ -154,6 +154,7 @@ VARIABLES: dict[str, dict[str, str]] = {
 INTERNAL = {
     "HPCTRAIN_COMPLETE": "with a leading underscore: the shell asks for tab completion",
     "HPCTRAIN_SIGNAL_HELD": "SIGUSR1 is blocked until the script has imported hpctrain",
+    "HPCTRAIN_DRAWS_REPEATED": "a rank has taken its stored seeds, so its subprocesses must not",
     "HPCTRAIN_REPORT_START": "the starting Python is a rank, and reports its failures",
 }
 """Variables through which hpctrain talks to itself, and which the page therefore leaves out."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import zlib
 from collections import defaultdict
 from collections.abc import Iterator, Sized
 from pathlib import PurePath
@@ -35,12 +36,14 @@ _MAX_FIELDS = 16
 _MAX_DEPTH = 3
 _FILE_NAME = re.compile(r"\.\w{2,8}$")
 _NUMBERS = (int, float, np.integer, np.floating, np.bool_)
-_FEW_VALUES = 10
+_FOLDERS = re.compile(r"""(?<=['"])[^'"]*/""")
+_COMPARED_ROWS = 32_768
+"""Two samples of this size have rows in common if they come from up to 10**8 rows."""
 
 LENGTH = "length"
 """Stands for the dataset's own length among the names of columns."""
 
-Kind = Literal["names", "sorted files", "unsorted files", "few values", "many values"]
+Kind = Literal["names", "unsorted files", "values"]
 
 
 class ColumnSketch(TypedDict):
@@ -50,7 +53,7 @@ class ColumnSketch(TypedDict):
     projections: list[float]
     tolerance: float
     kind: Kind
-    """What the column holds, which tells whether chance can change it or keep it the same."""
+    """What the column holds. Stored sketches have further kinds, which count as "values"."""
 
 
 class DataSketch(TypedDict):
@@ -96,27 +99,53 @@ def describe_differences(before: DataSketch, now: DataSketch) -> dict[str, str]:
     return differences
 
 
+@never_raises
+def hash_listed_files(loader: Any, sketch: DataSketch | None) -> int | None:
+    """Return a hash of all samples in any order, if they are unsorted files; else None. Local.
+
+    Each node may list its copy of a folder in another order.
+    """
+    columns = sketch["columns"].values() if sketch else ()
+    lengths = {column["length"] for column in columns if column["kind"] == "unsorted files"}
+    if len(lengths) != 1:
+        return None
+    (length,) = lengths
+    lists = []
+    for name, n_rows, rows, are_names in held_columns.sample_columns(loader, length):
+        if are_names or name.endswith(".indices"):
+            continue
+        if not n_rows == len(rows) == length:  # its rows cannot be assigned to the files
+            return None
+        lists.append(rows.tolist() if isinstance(rows, np.ndarray) else rows)
+    texts = (_FOLDERS.sub("", ascii(sample)) for sample in zip(*lists, strict=True))
+    return sum(zlib.crc32(text.encode()) for text in texts)
+
+
+@never_raises
+def read_rows(loader: Any) -> dict[str, NDArray[Any]]:
+    """Return many rows of each column as a matrix. Local."""
+    return {
+        path: np.nan_to_num(values_BD).clip(-_LARGEST_VALUE, _LARGEST_VALUE)
+        for name, _, rows, _ in held_columns.sample_columns(loader, _COMPARED_ROWS)
+        for path, values_BD, _ in _list_matrices(name, rows)
+    }
+
+
 def _list_matrices(
     name: str, rows: list[Any] | NDArray[Any]
 ) -> Iterator[tuple[str, NDArray[Any], Kind]]:
     """Yield the name, the numbers and the kind of each field that some rows have."""
     if isinstance(rows, np.ndarray):
-        yield name, rows, _classify_numbers(rows)
+        yield name, rows, "values"
         return
     fields = defaultdict(list)
     for row in rows:
         for path, value in _split_fields(row, name, depth=0):
             fields[path].append(value)
     for path, values in fields.items():
-        values_BD = _to_matrix(values)
-        if all(isinstance(value, str) and _FILE_NAME.search(value) for value in values):
-            yield path, values_BD, "sorted files" if values == sorted(values) else "unsorted files"
-        else:
-            yield path, values_BD, _classify_numbers(values_BD)
-
-
-def _classify_numbers(values_BD: NDArray[Any]) -> Kind:
-    return "few values" if len(np.unique(values_BD)) <= _FEW_VALUES else "many values"
+        are_files = all(isinstance(value, str) and _FILE_NAME.search(value) for value in values)
+        is_unsorted = are_files and values != sorted(values)
+        yield path, _to_matrix(values), "unsorted files" if is_unsorted else "values"
 
 
 def _sketch_matrix(values_BD: NDArray[Any], length: int, kind: Kind) -> ColumnSketch:

@@ -11,7 +11,6 @@ Otherwise each rank would compute the running statistics of its own samples only
 
 from __future__ import annotations
 
-import hashlib
 import inspect
 import sys
 from collections import deque
@@ -27,14 +26,14 @@ import numpy as np
 import torch
 from torch import nn
 from torch.optim.swa_utils import update_bn
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset, Subset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from hpctrain.custom_loop.core.collectives import broadcast_object, equal_on_all_ranks
+from hpctrain.custom_loop.core.collectives import broadcast_object
 from hpctrain.custom_loop.loader import per_rank_loader
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.fingerprint import FINGERPRINT_INDICES
 from hpctrain.custom_loop.loader.sampler_state import draw_batches_in_seeded_chunks
-from hpctrain.custom_loop.loader.split_check import DIFFERENT_SPLITS
+from hpctrain.custom_loop.loader.split_check import refuse_different_datasets
 from hpctrain.data.stateless_rng import RngPurpose, per_sample_seeds
 from hpctrain.errors import UsageError
 from hpctrain.host.worker_sockets import check_tmpdir_path_length
@@ -96,7 +95,7 @@ class DistributedLoader(PositionTrackingLoader):
         _check_batches_splittable(loader)
         if loader.num_workers:
             check_tmpdir_path_length()
-        _check_same_subset(loader.dataset, comm)
+        refuse_different_datasets(loader.dataset, comm)
         self._wrapped = loader
         self._comm = comm.duplicate()
         self._set_weight = set_weight
@@ -345,17 +344,3 @@ def _check_batches_splittable(loader: DataLoader[Any]) -> None:
         )
     if loader.batch_sampler is None:
         raise UsageError("a loader with batch_size=None has no batches to divide; give it a size")
-
-
-def _check_same_subset(dataset: Dataset[Any], comm: Communicator) -> None:
-    """Check that a `Subset`, as from `random_split`, has the same indices on all ranks. Collective.
-
-    Raises:
-        UsageError: The indices differ.
-    """
-    digest = hashlib.blake2b(digest_size=16)
-    while isinstance(dataset, Subset):
-        digest.update(np.asarray(dataset.indices).tobytes())
-        dataset = dataset.dataset
-    if not equal_on_all_ranks(comm, digest.digest()):
-        raise UsageError(DIFFERENT_SPLITS)

@@ -42,8 +42,8 @@ class Column(NamedTuple):
     """True if the rows are not samples, but the sorted names of classes or of a table's columns."""
 
 
-def sample_columns(loader: Any) -> Iterator[Column]:
-    """Yield evenly spaced rows of everything that a `DataLoader` is known to serve. Local."""
+def sample_columns(loader: Any, count: int = _ROWS) -> Iterator[Column]:
+    """Yield `count` evenly spaced rows of all that a `DataLoader` is known to serve. Local."""
     dataset = loader.dataset
     sampler = getattr(loader.batch_sampler, "sampler", loader.sampler)
     indices = sampler.indices if type(sampler) is SubsetRandomSampler else sampler
@@ -52,7 +52,7 @@ def sample_columns(loader: Any) -> Iterator[Column]:
     # A loader's dataset need not derive from `Dataset`.
     if isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset):
         length = len(dataset)
-        yield from _sample(dataset, "dataset", spread_positions(length, _ROWS), length, depth=0)
+        yield from _sample(dataset, "dataset", spread_positions(length, count), length, depth=0)
 
 
 def spread_positions(length: int, count: int) -> Positions:

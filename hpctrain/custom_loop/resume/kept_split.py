@@ -1,4 +1,4 @@
-"""Keeps a script's training samples apart from the others if it draws another split in each job."""
+"""Restores the split of a run that began before `first_draws.py` could repeat an unseeded one."""
 
 from __future__ import annotations
 
@@ -10,39 +10,31 @@ import numpy as np
 from numpy.typing import NDArray
 from torch.utils.data import Subset
 
-from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
 
-_MAX_SAMPLES = 2_000_000
-"""Limits the size of a checkpoint's record, which holds one bit for each sample."""
 
+def restore_split(dataset: Any, encoded: str) -> bool:
+    """Give a `Subset` its stored samples, and the split's other parts the rest. Local.
 
-@never_raises
-def encode_split(dataset: Any) -> str | None:
-    """Return which samples a `Subset` holds as a text; None for any other dataset. Local."""
-    if (found := _find_members(dataset)) is None:
-        return None
-    _, is_member_N = found
-    return base64.b64encode(np.packbits(is_member_N).tobytes()).decode()
+    Args:
+        dataset: A loader's dataset.
+        encoded: One bit for each sample of the whole dataset, in base 64.
 
-
-def restore_split(dataset: Any, encoded: str) -> None:
-    """Give a `Subset` the samples from `encode_split`, and the split's other parts the rest. Local.
-
-    Nothing changes if the subset or its dataset has another size.
+    Returns:
+        False if nothing has changed, because the subset has those samples or another size.
     """
     if (found := _find_members(dataset)) is None:
-        return
+        return False
     base, is_member_N = found
     bits = np.unpackbits(np.frombuffer(base64.b64decode(encoded), np.uint8))
     was_member_N = bits[: len(base)].astype(bool)
     if was_member_N.shape != is_member_N.shape or was_member_N.sum() != is_member_N.sum():
-        return
+        return False
     # Each sample that has entered the subset changes places with one that has left it.
     entered = np.flatnonzero(is_member_N & ~was_member_N)
     left = np.flatnonzero(was_member_N & ~is_member_N)
     if not len(entered):
-        return
+        return False
     replacement_N = np.arange(len(base))
     replacement_N[entered] = left
     replacement_N[left] = entered
@@ -53,6 +45,7 @@ def restore_split(dataset: Any, encoded: str) -> None:
             # A part that overlaps the subset only partly belongs to another selection.
             if is_member_N[indices].sum() in (0, len(indices), is_member_N.sum()):
                 part.indices = replacement_N[indices].tolist()
+    return True
 
 
 def _find_members(dataset: Any) -> tuple[Sized, NDArray[np.bool_]] | None:
@@ -63,8 +56,6 @@ def _find_members(dataset: Any) -> tuple[Sized, NDArray[np.bool_]] | None:
     while type(dataset) is Subset:
         indices = np.asarray(dataset.indices, np.int64)[indices]
         dataset = dataset.dataset
-    if len(dataset) > _MAX_SAMPLES:
-        return None
     is_member_N = np.zeros(len(dataset), bool)
     is_member_N[indices] = True
     return dataset, is_member_N

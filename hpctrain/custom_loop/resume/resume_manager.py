@@ -26,6 +26,7 @@ from hpctrain.control import stop_request
 from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.core.collectives import broadcast_object
 from hpctrain.custom_loop.core.env_vars import WALLTIME_VAR
+from hpctrain.custom_loop.core.first_draws import FIRST_DRAWS
 from hpctrain.custom_loop.core.watchdog import TrainingLoopWatchdog
 from hpctrain.custom_loop.loader.base import PositionTrackingLoader
 from hpctrain.custom_loop.loader.resumable import add_first_batch
@@ -103,6 +104,7 @@ class ResumeManager:
         before_end: Callable[[], None],
         build_measurement: Callable[[list[PositionTrackingLoader]], DiversityMeasurement] | None,
     ) -> None:
+        FIRST_DRAWS.end()
         self.warnings = ResumeWarnings(options.ignored_warnings, comm.rank)
         walltime_s = options.shorter_walltime_s(os.environ.get(WALLTIME_VAR))
         # The modulo makes the seed fit into int64.
@@ -148,6 +150,7 @@ class ResumeManager:
             self._relaunch = Relaunch(self._comm, lock.run, self.position.step)
             state.rescaler.may_be_extended |= self._relaunch.may_extend_run
             self._start_logging(lock, state)
+            lock.store_first_draws(self._comm)
             self._watch_script(state)
             watchdog.training_step = partial(self._step_if_training, threading.get_ident())
             watchdog.enforce_stall_limit(partial(record_stall, lock.run.folder.path))

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
+import zlib
 from contextlib import ExitStack
 from pathlib import Path
 from weakref import WeakKeyDictionary
 
 from hpctrain.control.stop_request import process_start_time_s
 from hpctrain.custom_loop.core.env_vars import RUN_DIR_VAR, get_initial_working_dir
+from hpctrain.custom_loop.core.first_draws import FIRST_DRAWS
 from hpctrain.errors import UsageError, warn_user
+from hpctrain.runs.checkpoint.atomic_io import format_os_error, write_atomic
 from hpctrain.runs.checkpoint.kept_tensors import TensorKeeper
 from hpctrain.runs.experiment.arguments import find_own_arguments
 from hpctrain.runs.experiment.launch_record import Launch, describe_launch
@@ -99,9 +103,32 @@ class RunDirectoryLock:
                 f"is relative to {start.resolve()}, where the script started. To continue that "
                 f'run, {setting}"{namesake}"'
             )
+        if comm.rank == 0 and not (used or launcher_out or comm.is_simulated):
+            FIRST_DRAWS.command.write_bookmark(self.run.folder.path, script_out)
+            if FIRST_DRAWS.source and self.run.checkpoint is None:
+                warn_user(f"warning: unless it is seeded, this run begins as {FIRST_DRAWS.source}")
         self._n_earlier = len(used)
         used.append((launcher_out, script_out))
         self._used = used
+
+    def store_first_draws(self, comm: Communicator) -> None:
+        """Store how each rank's generators began, unless the run knows that. Collective."""
+        if comm.is_simulated:  # threads share their generators
+            return
+        content = json.dumps(FIRST_DRAWS.states).encode()
+        name = FIRST_DRAWS.file.name
+        by_rank = comm.allgather_json([name, zlib.crc32(content)])
+        namesakes = {rank: crc for rank, (other, crc) in enumerate(by_rank) if other == name}
+        # Ranks that no variable tells apart at their start would become alike.
+        if comm.rank != min(namesakes) or len(set(namesakes.values())) > 1:
+            return
+        path = self.run.folder.path / FIRST_DRAWS.file
+        try:
+            if self.run.checkpoint is None or not path.exists():
+                path.parent.mkdir(exist_ok=True)
+                write_atomic(path, content)
+        except OSError as error:
+            warn_user(f"warning: cannot write {path}: {format_os_error(error)}")
 
     def release_unused(self) -> None:
         """Unlock a folder in which no training has started, so that the script can try again."""

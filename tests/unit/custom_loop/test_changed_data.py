@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import json
 import random
 from pathlib import Path
 
@@ -23,7 +23,6 @@ from torch.utils.data import (
 
 import hpctrain
 from hpctrain.custom_loop.loader.data_sketch import describe_differences, sketch_data
-from hpctrain.custom_loop.resume import input_files
 from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
 from hpctrain.custom_loop.resume.loop_checkpoints import LoopCheckpoints
 from hpctrain.errors import DataError, UsageError
@@ -275,102 +274,56 @@ def draw(seed):
     return np.random.default_rng(seed)
 
 
-BUILT_BY_JOB = {
-    "noise": lambda n: TensorDataset(X, torch.from_numpy(draw(n).random(24))),
-    "a random mask": lambda n: X[draw(n).random(24) < 0.8],
+CHANGED_AT_RESTART = {
+    "a split": lambda n: Subset(X, draw(n).permutation(24)[:16]),
+    "a copied split": lambda n: X[draw(n).permutation(24)[:16]],
     "a vocabulary from a set": lambda n: draw(n).permutation(24),
-    "two labels from a set": lambda n: TensorDataset(X, (Y + n // 2) % 2),
-    "a folder's listing": lambda n: FILES[::-1] if n < 2 else FILES[12:] + FILES[:12],
+    "a split of a folder's listing": lambda n: draw(n).permutation(FILES).tolist()[:16],
+    "labels from a folder's listing": lambda n: [
+        (name, (int(name[:2]) + n) % 2) for name in FILES[::-1]
+    ],
 }
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restarts")
-@pytest.mark.parametrize("case", BUILT_BY_JOB)
-def test_a_script_that_builds_other_data_in_each_job_is_restarted(tmp_path, case):
-    for number in range(3):
-        job(tmp_path, lambda _, n=number: BUILT_BY_JOB[case](n), ranks=2, stop=number < 2)
+@pytest.mark.parametrize("case", CHANGED_AT_RESTART)
+def test_a_restart_on_other_samples_is_refused_and_loses_nothing(tmp_path, case):
+    build = CHANGED_AT_RESTART[case]
+    job(tmp_path, lambda _: build(0), stop=True)
+    with pytest.raises(DataError, match="hpctrain run --out"):
+        job(tmp_path, lambda _: build(1))
+    assert job(tmp_path, lambda _: build(0))
+
+
+@pytest.mark.slow
+def test_a_folder_may_be_listed_in_another_order_on_each_node_and_in_each_job(tmp_path):
+    for number in range(2):
+
+        def build(comm, number=number):
+            names = draw([number, comm.rank]).permutation(FILES).tolist()
+            return divided([(f"/job-{number}/{name}", int(name[:2])) for name in names], comm)
+
+        job(tmp_path, build, ranks=2, stop=number == 0)
     assert "dataset" in categories(tmp_path)
 
 
-NO_CHANCE = {
-    "rows that two jobs had alike": [X, X, X[SORTED]],
-    "other classes": [Indexed({"x": X}, classes=[name]) for name in ("cat", "fox")],
-    "more files": [FILES[:-1], FILES],
-}
-
-
 @pytest.mark.slow
 @pytest.mark.usefixtures("restarts")
-@pytest.mark.parametrize("case", NO_CHANCE)
-def test_a_restart_is_refused_if_chance_cannot_explain_the_change(tmp_path, case):
-    *earlier, changed = NO_CHANCE[case]
-    for data in earlier:
-        job(tmp_path, lambda _, data=data: data, stop=True)
-    with pytest.raises(DataError):
-        job(tmp_path, lambda _: changed)
+def test_a_run_without_stored_seeds_is_restarted_if_its_ranks_draw_their_data(
+    tmp_path, monkeypatch
+):
+    def entries_of_the_release(self):
+        if not self._fingerprints:
+            return {}
+        fingerprint = self._fingerprints["loader"] | {"repeated": [], "files": {}}
+        del fingerprint["listed_files"]
+        return {"data": json.dumps({"loader": fingerprint})}
 
-
-def save_before_job(path, rows):
-    np.save(path, rows)
-    os.utime(path, (0, 0))
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("restarts")
-def test_a_restart_is_refused_if_an_input_file_has_changed_with_the_data(tmp_path, monkeypatch):
-    def stage_and_train(number, rows, **options):
-        monkeypatch.setenv("STAGED", str(scratch := tmp_path / f"job-{number}"))
-        scratch.mkdir()
-        save_before_job(scratch / "rows.npy", rows)
-        job(tmp_path / "run", load_with_noise, **options)
-
-    def load_with_noise(comm):
-        np.save(f"{os.environ['STAGED']}/noise.npy", noise := draw(None).random((24, 3)))
-        return np.load(f"{os.environ['STAGED']}/rows.npy") + noise
-
-    stage_and_train(0, X, stop=True)
-    stage_and_train(1, X, stop=True)
-    with pytest.raises(DataError, match=r"rows\.npy has other contents"):
-        stage_and_train(2, X[SORTED])
-
-
-def test_input_files_are_found_by_any_name_but_outputs_are_left_out(tmp_path, monkeypatch):
-    monkeypatch.setenv("STAGED", str(tmp_path))
-    monkeypatch.setattr("sys.argv", ["train.py", f"--data={tmp_path}/argument.npy"])
-    for name in ("argument", "attribute", "constant", "output"):
-        save_before_job(tmp_path / f"{name}.npy", X)
-
-    def script():
-        files = input_files.InputFiles([Held(None, path=tmp_path / f"{'attribute'}.npy")])
-        np.load(f"{os.environ['STAGED']}/constant.npy")
-        np.save(f"{os.environ['STAGED']}/output.npy", Y)
-        return files.hashes()
-
-    found = {name for name in script() if name.endswith(".npy")}
-    assert found == {"argument.npy", "attribute.npy", "constant.npy"}
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("restarts")
-def test_a_restart_keeps_the_training_samples_of_an_unseeded_split(tmp_path):
-    jobs = []
-
-    def build(comm):
-        data = TensorDataset(torch.arange(24))
-        rest, test = random_split(data, [20, 4])
-        jobs.append([*random_split(rest, [16, 4]), test, Subset(data, range(12))])
-        return jobs[-1][0]
-
-    trained = []
-    for seed in range(3):
-        jobs.clear()
-        job(tmp_path, build, stop=seed < 2, seed=seed)
-        train, validation, test, first_half = ({int(i) for (i,) in part} for part in jobs[0])
-        assert validation | test == set(range(24)) - train
-        assert first_half == set(range(12))
-        trained.append(train)
-    assert trained == [trained[0]] * 3
+    with monkeypatch.context() as patch:
+        patch.setattr(DataChangeCheck, "checkpoint_entries", entries_of_the_release)
+        job(tmp_path, lambda _: draw(None).random((24, 3)), ranks=2, stop=True)
+    assert job(tmp_path, lambda _: draw(None).random((24, 3)), ranks=2)
 
 
 def split(seed):
@@ -381,14 +334,54 @@ def divided(data, comm):
     return DataLoader(data, 4, sampler=DistributedSampler(data, comm.size, comm.rank))
 
 
-@pytest.mark.slow
-def test_ranks_that_split_differently_are_refused_in_the_first_job(tmp_path):
-    def build(comm):
-        return divided(split(comm.rank), comm)
+TABLE = draw(0).normal(size=(200, 12))
 
-    with pytest.raises(UsageError, match="the ranks split the dataset differently"):
+
+def copied_split(seed):
+    return TABLE[draw(seed).permutation(200)[:160]]
+
+
+def normalized_split(seed):
+    rows = copied_split(seed)
+    return (rows - rows.mean(axis=0)) / rows.std(axis=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("take", [split, copied_split, normalized_split])
+def test_ranks_that_split_differently_are_refused_in_the_first_job(tmp_path, take):
+    def build(comm):
+        return divided(take(comm.rank), comm)
+
+    with pytest.raises(UsageError, match=r"split the dataset differently.*same seed"):
         job(tmp_path / "refused", build, ranks=2)
+    with pytest.raises(UsageError, match=r"validation samples.*same seed"):
+        job(tmp_path / "shared", lambda comm: take(comm.rank), ranks=2, shares=True)
     assert job(tmp_path / "accepted", build, ranks=2, ignore_warnings=["dataset"])
+
+
+@pytest.mark.slow
+def test_ranks_that_split_differently_are_refused_after_a_job_on_one_rank(tmp_path):
+    def build(comm):
+        return divided(copied_split(comm.rank), comm)
+
+    job(tmp_path, build, stop=True)
+    with pytest.raises(UsageError, match="split the dataset differently"):
+        job(tmp_path, build, ranks=2)
+    assert job(tmp_path, build)
+
+
+@pytest.mark.slow
+def test_share_accepts_other_rounding_and_uses_the_sampler_of_rank_0(tmp_path):
+    def build(comm):
+        sampler = SubsetRandomSampler(range(comm.rank, 16 + comm.rank))
+        return DataLoader(X + 1e-7 * comm.rank, 4, sampler=sampler)
+
+    assert job(tmp_path, build, ranks=2, shares=True)
+
+
+def own_samples(seed):
+    rng = draw(seed)
+    return [(rng.random(20), rng.random(1), int(rng.integers(300)), row) for row in range(160)]
 
 
 @pytest.mark.slow
@@ -398,8 +391,11 @@ def test_ranks_that_split_differently_are_refused_in_the_first_job(tmp_path):
         lambda comm: divided(split(0), comm),
         lambda comm: Subset(X, range(comm.rank, 24, comm.size)),
         lambda comm: divided(Subset(X, np.roll(range(16), comm.rank)), comm),
+        lambda comm: divided(np.roll(TABLE, comm.rank, axis=0), comm),
+        lambda comm: divided(own_samples(comm.rank), comm),
+        lambda comm: divided(TABLE + 0.3 * draw(comm.rank).normal(size=TABLE.shape), comm),
     ],
-    ids=["one seed", "a part for each rank", "the same samples in another order"],
+    ids=["one seed", "own parts", "other order", "rolled rows", "own samples", "own noise"],
 )
 def test_ranks_that_agree_on_the_split_train_and_resume(tmp_path, build):
     job(tmp_path, build, ranks=2, stop=True)

@@ -70,6 +70,8 @@ def _observe_program() -> None:
 
     if os.environ.get("HPCTRAIN_REPORTS"):
         report_early_failures()
+    draws = importlib.import_module("hpctrain.custom_loop.core.first_draws").FIRST_DRAWS
+    draws.begin(precedes_script=True)
     hooks = _load_module("import_hooks")
     hooks.observe_main_module(record_exit)
     script = sys.argv[0]
