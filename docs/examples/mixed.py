@@ -33,7 +33,7 @@ track = hpctrain.track(model, optimizer, loader=loader, scaler=scaler)
 
 for epoch in track.epochs(5):
     loader.sampler.set_epoch(epoch)
-    for index, (inputs, labels) in enumerate(loader, loader.first_batch):
+    for index, (inputs, labels) in enumerate(loader):
         update = (index + 1) % ACCUMULATION_STEPS == 0 or index + 1 == len(loader)
         with nullcontext() if update else model.no_sync():  # all-reduce only before an update
             with torch.autocast(device.type, dtype=DTYPE):

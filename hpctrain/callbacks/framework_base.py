@@ -138,9 +138,11 @@ class FrameworkCheckpointer:
         # the remaining ones, or warns about them.
         assert isinstance(manager.listener, ScriptChecks)
         manager.listener.untracked.ignored_categories |= {"scheduler", "scaler", "average"}
+        self.note_saved = manager.listener.untracked.note_saved
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""
         self.warn = manager.warnings.warn
+        self.is_ignored = manager.warnings.is_ignored
         for name, loader in manager.loaders.items():
             loader.skip_passes(0)  # the framework skips finished epochs itself
             if name not in manager.state.loader_wrappers:

@@ -22,6 +22,7 @@ from hpctrain.callbacks.framework_base import (
     replace_method,
 )
 from hpctrain.callbacks.lightning_checkpoint import lightning
+from hpctrain.callbacks.lightning_stages import LaterStages
 from hpctrain.callbacks.lightning_state import (
     COMPONENT_NAME,
     EXTRA_OPTIMIZER_PREFIX,
@@ -79,7 +80,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._lock: RunDirectoryLock | None = None
         """The lock on the run directory, held here until training starts."""
         self._state: LightningTrainerState | None = None
-        self._optimizers: list[Any] = []
+        self._in_use: list[Any] = []
+        """The optimizers and schedulers of the last batch."""
         self._schedulers: list[Any] = []
         self._state_checked = False
         self._tracker: FrameworkCheckpointer | None = None
@@ -138,9 +140,9 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         state = self._state
         fetcher = trainer.fit_loop._data_fetcher
         loaders = fetcher.combined_loader.flattened
-        self._optimizers = list(trainer.optimizers)
-        optimizer, *others = self._optimizers
+        optimizer, *others = trainer.optimizers
         self._schedulers = _get_lr_schedulers(trainer) or self._schedulers
+        state.stages = LaterStages(trainer, self._schedulers)
         state.restore_pruning_masks()
         objects: dict[str, Any] = {COMPONENT_NAME: state}
         objects |= {f"loader.{n}": loader for n, loader in enumerate(loaders)}
@@ -186,13 +188,16 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         self._log_new_metrics(trainer)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        """Clear Lightning's restart flag after a resume, and warn of new optimizers. Local.
+        """Clear Lightning's restart flag after a resume, and check new optimizers. Local.
 
         With the flag still set, the epoch would end without stepping its schedulers.
         """
         if self._is_resumed:
             trainer.fit_loop.on_iteration_done()
-        self._warn_of_replaced_optimizers(trainer)
+        in_use = [*trainer.optimizers, *_get_lr_schedulers(trainer)]
+        if in_use != self._in_use:
+            self._in_use = in_use
+            self._check_stage()
 
     def on_before_backward(self, trainer: Any, pl_module: Any, loss: Tensor) -> None:
         """With manual optimization, record the loss for rules such as `Leader`. Local.
@@ -253,20 +258,15 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
         """Release the lock on the output directory if `fit` fails before training starts. Local."""
         self.on_fit_end(trainer, pl_module)
 
-    def _warn_of_replaced_optimizers(self, trainer: Any) -> None:
-        """Warn about optimizers and schedulers that a hook has installed since training started."""
-        if self._tracker is None:
+    def _check_stage(self) -> None:
+        """Refuse a resume that has lost a stage's optimizer, and warn if the next one will."""
+        if not (self._tracker and self._state and self._state.stages):
             return
-        saved = [*self._optimizers, *self._schedulers]
-        saved += [getattr(callback, "_swa_scheduler", None) for callback in trainer.callbacks]
-        in_use = {"optimizer": trainer.optimizers, "scheduler": _get_lr_schedulers(trainer)}
-        for category, objects in in_use.items():
-            for new in (obj for obj in objects if obj not in saved):
-                self._tracker.warn(
-                    category,
-                    f"the {category} {type(new).__name__} was created during training, so a "
-                    "resumed run loses its state. Return it from configure_optimizers",
-                )
+        self._tracker.note_saved(self._in_use)
+        if not self._tracker.is_ignored("optimizer"):
+            self._state.stages.refuse_lost_stage()
+        if warning := self._state.stages.find_unbuildable():
+            self._tracker.warn("optimizer", warning)
 
     def _log_new_metrics(self, trainer: Any) -> None:
         """Log the entries of `trainer.callback_metrics` that changed since the last call."""

@@ -18,6 +18,7 @@ from typing import Any
 from hpctrain.callbacks import lightning_checkpoint as checkpoint
 from hpctrain.callbacks.framework_base import deserialize_state_dict
 from hpctrain.callbacks.lightning_checkpoint import SAVE_HOOKS_KEY, lightning
+from hpctrain.callbacks.lightning_stages import LaterStages
 from hpctrain.callbacks.untracked_attributes import AttributeCheckpointer
 from hpctrain.params.state_serialization import serialize
 from hpctrain.state import State
@@ -40,6 +41,8 @@ class LightningTrainerState:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.saved: dict[str, Any] | None = None
+        self.stages: LaterStages | None = None
+        """None until training starts."""
         self._attributes: AttributeCheckpointer | None = None
         callbacks = trainer.checkpoint_callbacks
         # The checkpoint callbacks to which the script has given no folder.
@@ -147,6 +150,8 @@ class LightningTrainerState:
             "pruned": checkpoint.list_pruned_tensors(module),
             "lottery": checkpoint.replace_tensors_with_names(lottery, module),
         }
+        if self.stages and (stages := self.stages.state_dict()):
+            state["stages"] = stages
         # Raise unless these entries are plain values, which `call_load_hooks` needs.
         serialize([state[SAVE_HOOKS_KEY], state["data"]], "Lightning's checkpoint")
         return state
@@ -189,6 +194,8 @@ class LightningTrainerState:
         trainer = self._trainer
         epoch_loop = self._trainer.fit_loop.epoch_loop
         tensors = checkpoint.named_params_and_buffers(trainer.lightning_module).__getitem__
+        assert self.stages is not None
+        self.stages.load_state_dict(state.get("stages", []))
         states = checkpoint.optim_and_scheduler_states(trainer)
         checkpoint.run_load_hooks(trainer, state, tensors, states)
         attributes.load_state_dict(state.get("attributes", {}))

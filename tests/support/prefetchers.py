@@ -80,5 +80,5 @@ def counted(track, loader, train):
 
 def inner(track, loader, train):
     for _ in track.epochs(2):
-        for i, batch in enumerate((b for b in Ahead(loader, 2)), track.first_batch):
+        for i, batch in enumerate(b for b in Ahead(loader, 2)):
             train(batch, i)

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import itertools
 import random
+import shutil
 from collections import defaultdict
 from copy import deepcopy
+from functools import partial
 
 import pytest
 import torch
 from safetensors import safe_open
 from torch import nn
+from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader, IterableDataset
 
 from hpctrain.errors import BackendError, UsageError
@@ -214,6 +217,35 @@ def manual(L, Base):
     return Module(), []
 
 
+def second_stage(L, Base):
+    class Module(Base):
+        def on_train_epoch_start(self):
+            if self.current_epoch == 1:
+                self.backbone.requires_grad_(True)
+                self.trainer.strategy.setup_optimizers(self.trainer)
+
+        def training_step(self, batch, number):
+            return self.loss(batch) * (1 + number)
+
+        def configure_optimizers(self):
+            if self.backbone[0].weight.requires_grad:
+                optimizer = torch.optim.AdamW(self.parameters(), lr=0.01)
+                scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 12)
+                return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+            return super().configure_optimizers()
+
+    module = Module()
+    module.backbone.requires_grad_(False)
+    return module, []
+
+
+def optimizer_of_each_epoch(L, Base):
+    def renew(trainer, module):
+        trainer.optimizers = [torch.optim.Adam(module.parameters(), 0.1**trainer.current_epoch)]
+
+    return Base(), [L.callbacks.LambdaCallback(on_train_epoch_start=renew)]
+
+
 def fit(comm, out, case, stop_at=None, *, seen=None, stream=False, epochs=3, **options):
     """Train 4 batches an epoch, and stop after `stop_at` of this job. Return the final state."""
     import lightning.pytorch as L
@@ -265,6 +297,12 @@ def assert_resumes_exactly(train, folder, stops, *args, **options):
 )
 def test_lightning_resumes_inside_an_epoch_and_at_its_start(case, tmp_path):
     assert_resumes_exactly(fit, tmp_path, (4, 2, 2, 2), case)
+
+
+@pytest.mark.frameworks("lightning")
+@pytest.mark.parametrize("case", [second_stage, optimizer_of_each_epoch])
+def test_an_optimizer_that_a_hook_installs_resumes_exactly(case, tmp_path):
+    assert_resumes_exactly(fit, tmp_path, (4, 1, 1, 1), case, epochs=4)
 
 
 @pytest.mark.frameworks("lightning")
@@ -339,17 +377,34 @@ def test_state_that_cannot_be_saved_is_named_in_the_first_job(tmp_path):
                 self.head = self.head or deepcopy(module.head)  # a resume cannot create it
                 self.head.weight.data.lerp_(module.head.weight.data, 0.5)
 
-            def on_train_epoch_start(self, trainer, module):
-                scheduler = torch.optim.lr_scheduler.StepLR(trainer.optimizers[0], 1)
-                trainer.lr_scheduler_configs[0].scheduler = scheduler
-
         return Base(), [Average()]
 
     run(fit, tmp_path / "run", case, 2)
     warned = dict(read_resume_warnings(tmp_path / "run"))
     assert "head of callback 0 (Average)" in warned["state"]
     assert "state_dict() and load_state_dict()" in warned["state"]
-    assert "StepLR was created during training" in warned["scheduler"]
+
+
+@pytest.mark.frameworks("lightning")
+def test_a_stage_that_cannot_be_rebuilt_resumes_only_if_its_hook_installs_it(tmp_path):
+    def case(L, Base, is_due=lambda epoch: epoch == 1):
+        def switch(trainer, module):
+            config = trainer.lr_scheduler_configs[0]
+            if is_due(trainer.current_epoch) and not isinstance(config.scheduler, LambdaLR):
+                config.scheduler = LambdaLR(trainer.optimizers[0], lambda epoch: 0.5**epoch)
+
+        return Base(), [L.callbacks.LambdaCallback(on_train_epoch_start=switch)]
+
+    run(fit, tmp_path / "run", case, 10, epochs=4)
+    assert (
+        "LambdaLR, which a resumed job" in dict(read_resume_warnings(tmp_path / "run"))["optimizer"]
+    )
+    shutil.copytree(tmp_path / "run", tmp_path / "copy")  # only the process's end would unlock it
+    with pytest.raises(RankError, match=r"ConfigError.*had installed a \S+LambdaLR"):
+        run(fit, tmp_path / "copy", case, epochs=4)
+    corrected = partial(case, is_due=lambda epoch: epoch >= 1)
+    expected = run(fit, tmp_path / "whole", case, epochs=4)
+    assert run(fit, tmp_path / "run", corrected, epochs=4) == expected
 
 
 @pytest.mark.frameworks("lightning")

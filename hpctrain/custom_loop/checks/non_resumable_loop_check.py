@@ -1,7 +1,7 @@
-"""Static analysis that warns about loader loops whose counter restarts after a resume.
+"""Reads the source of loader loops for a limit that begins again after a resume.
 
-No hook can observe `enumerate`, `zip`, `islice` or `cycle`: they are written in C and hide their
-count. A resumed epoch yields only the remaining batches, so such a count would be wrong.
+No hook can observe `range`, `islice` or `cycle`: they are written in C and hide their count. A
+resumed epoch yields only the remaining batches, so such a count would be wrong.
 """
 
 from __future__ import annotations
@@ -9,55 +9,43 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-from collections.abc import Callable, Iterator
+import sys
+import traceback
+import weakref
+from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FrameType
 
+from hpctrain.custom_loop.checks.late_creation_check import look_up_setting
 from hpctrain.custom_loop.checks.loop_source import (
     is_library_frame,
     look_up_variable,
     parse_frame_source,
 )
 from hpctrain.custom_loop.core.guard import never_raises
-from hpctrain.custom_loop.loader.wrappers import find_members
-from hpctrain.transport.failure_detection.thread_stacks import read_variables
+from hpctrain.custom_loop.loader.base import PositionTrackingLoader
+from hpctrain.errors import UsageError
 
 _TRAINING_CALLS = re.compile(r"(?i)backward|step|train|update|optimi[sz]e|batch|iteration|fit")
 """Names of calls that show a training loop, unlike one that computes statistics of the data."""
-_LOGGING_CALLS = re.compile(
-    r"(^|[._])(print\w*|log|logs|logger|logging|wandb|mlflow|\w*writer|write|record|report|display"
-    r"|tqdm|p?bar|progress|set_description|set_postfix|add_scalars?|info|debug|show|plot|plt"
-    r"|save\w*|eval\w*|valid\w*|test|visuali[sz]e\w*)($|[._])",
-    re.IGNORECASE,
-)
-"""Names of calls that only report."""
-_MUTATING_CALLS = re.compile(
-    r"(^|[._])(backward|step|zero_grad|no_sync|update\w*|ema|train_\w+|optimizer|scheduler|lr|adjust"
-    r"|set_requires_gradient_sync)($|[._])|[a-z]_$"
-)
-"""Names of calls that change the training, also without an argument that depends on the count."""
-_PURE_CALLS = re.compile(
-    r"(len|int|float|str|min|max|round|divmod|range|dict)$|(math|time|datetime|np|os)\.|.*\.format$"
-)
-"""Names of calls that only compute a value."""
-_TRAINING_TARGETS = re.compile(r"param_group|\['(lr|momentum|weight_decay)'\]|require|model\.")
-"""Assignment targets that change the training, such as a learning rate."""
-_JUMPS = (ast.Break, ast.Continue, ast.Return)
 
 
 class NonResumableLoopChecker:
     """Inspects the script's source for data loops that would behave differently after a resume.
 
-    An example is `enumerate(loader)`, which counts from 0 again in the middle of an epoch. Each
-    line is checked once. Every method is local.
+    An example is `islice(loader, 100)`, which takes 100 more batches in the middle of an epoch.
+    Each line is checked once. Every method is local.
 
     Args:
-        warn: Takes a category and the text of a warning about the loader.
+        loader: A tracked loader.
     """
 
-    def __init__(self, warn: Callable[[str, str], None]) -> None:
-        self._warn = warn
+    def __init__(self, loader: PositionTrackingLoader) -> None:
+        self._loader = weakref.proxy(loader)  # a cycle would keep its workers alive
         self._checked_lines: set[tuple[str, CodeType, int]] = set()
+        self._cycle = ""
+        self._fixed_limits: list[tuple[CodeType, ast.For, str]] = []
+        """The loops that certainly count wrongly, each with its function and its problem."""
 
     @never_raises
     def warn_on_itertools_cycle(self, frame: FrameType, loader: object) -> None:
@@ -72,27 +60,50 @@ class NonResumableLoopChecker:
                 and node.args
                 and look_up_variable(node.args[0], frame, loader) is loader
             ):
-                self._warn(
-                    "data",
+                self._cycle = (
                     f"is read by itertools.cycle in {_format_location(frame)}, which repeats the "
                     "batches of its first pass; after a resume that is only the rest of an epoch. "
-                    "Use a generator instead: `while True: yield from loader`",
+                    "Use a generator instead: `while True: yield from loader`"
                 )
+                self._loader.warn_by_name("data", self._cycle)
 
     @never_raises
     def warn_on_restarting_counter(self, frame: FrameType | None) -> None:
-        """Warn if the loop that reads the data has a counter that restarts from 0 after a resume.
+        """Warn if the loop that reads the data has a limit that begins again after a resume.
 
         The loop is also found if it reads the data loader through generators.
         """
         while frame is not None:
             tree = self._parse_source_once("next", frame)
-            if tree is not None and (problem := _find_restarting_counter(tree, frame)):
-                self._warn("data", f"is read in {_format_location(frame)}, where {problem}")
+            if tree is not None and (found := _find_restarting_counter(tree, frame)):
+                loop, call, problem = found
+                text = f"is read in {_format_location(frame)}, where {problem}"
+                self._loader.warn_by_name("data", text)
+                if _is_certain(loop, call, frame, self._loader.length):
+                    self._fixed_limits.append((frame.f_code, loop, text))
             code = frame.f_code
             if not (code.co_flags & inspect.CO_GENERATOR or code.co_name == "__next__"):
                 return
             frame = frame.f_back
+
+    def refuse_certain_faults(self, name: str, n_steps: int) -> None:
+        """Raise `UsageError` if the loop that has just made an update certainly resumes wrongly.
+
+        Args:
+            name: The loader's name.
+            n_steps: The number of steps that this loop is known to make at least.
+        """
+        problems = []
+        if self._cycle and self._loader.is_iterating and n_steps > (self._loader.length or n_steps):
+            problems.append(self._cycle)
+        for frame, line in traceback.walk_stack(sys._getframe()):
+            for code, loop, text in self._fixed_limits:
+                if frame.f_code is code and loop.lineno <= line <= (loop.end_lineno or 0):
+                    problems.append(text)
+        if problems:
+            raise UsageError(
+                f'{name} {problems[0]}. If the run is never resumed, pass ignore_warnings=["data"]'
+            )
 
     def _parse_source_once(self, kind: str, frame: FrameType) -> ast.Module | None:
         """Return the AST of a stack frame's source file, the first time its line is checked.
@@ -106,8 +117,10 @@ class NonResumableLoopChecker:
         return None if is_library_frame(frame) else parse_frame_source(frame)
 
 
-def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
-    """Return a warning if the `for` loop at a frame's line would recount from 0 after a resume.
+def _find_restarting_counter(
+    tree: ast.Module, frame: FrameType
+) -> tuple[ast.For, ast.Call, str] | None:
+    """Return the `for` loop at a frame's line, its limit and a warning, if that would restart.
 
     Only the innermost loop is checked. Returns None if there is no such problem.
     """
@@ -128,46 +141,53 @@ def _find_restarting_counter(tree: ast.Module, frame: FrameType) -> str | None:
         _, iterable = header[0]
         if _is_range_with_constant_start(iterable):
             return (
-                f"the loop over {ast.unparse(iterable)} begins again after a resume while the "
-                "data continues. Loop over track.steps(n) instead"
+                loop,
+                iterable,
+                (
+                    f"the loop over {ast.unparse(iterable)} begins again after a resume while the "
+                    "data continues. Loop over track.steps(n) instead"
+                ),
             )
         return None
     if not any(_TRAINING_CALLS.search(_callee_name(call)) for call in calls):
         return None
-    problems = (_describe_restart(target, call, loop, frame) for target, call in header)
-    return next(filter(None, problems), None)
+    for target, call in header:
+        if problem := _describe_restart(target, call, loop):
+            return loop, call, problem
+    return None
 
 
-def _describe_restart(
-    target: ast.expr | None, call: ast.Call, loop: ast.For, frame: FrameType
-) -> str | None:
-    """Return a warning if this `enumerate`, `islice` or `range` call would break a resume."""
+def _is_certain(loop: ast.For, call: ast.Call, frame: FrameType, length: int | None) -> bool:
+    """Return True if a limit is the same in every job, and alone decides when the loop ends."""
+    limit = look_up_setting(call.args[-1], parse_frame_source(frame), frame)
+    if limit is None or any(isinstance(node, (ast.Break, ast.Return)) for node in ast.walk(loop)):
+        return False
+    if frame.f_lineno > (loop.iter.end_lineno or 0):  # the body fetches the batch
+        # A loop over micro-batches steps only under a condition, and is never interrupted.
+        calls = (line.value for line in loop.body if isinstance(line, ast.Expr))
+        return any(isinstance(each, ast.Call) and _callee_name(each) == "step" for each in calls)
+    variables = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Name | ast.Attribute))
+    is_shared = any(isinstance(look_up_variable(node, frame, None), Iterator) for node in variables)
+    return not is_shared and (length is None or limit < length)
+
+
+def _describe_restart(target: ast.expr | None, call: ast.Call, loop: ast.For) -> str | None:
+    """Return a warning if this `islice` or `range` call would break a resume."""
     name = _callee_name(call)
     text = ast.unparse(call)
-    first_batch = f"{_first_batch_owner(call, frame)}.first_batch"
-    if name == "enumerate" and isinstance(target, ast.Tuple):
-        start = [*call.args[1:], *(keyword.value for keyword in call.keywords)]
-        is_fixed = all(isinstance(arg, ast.Constant) for arg in start)
-        if is_fixed and _counter_affects_training(target.elts[0], loop):
-            # The advice keeps a start other than 0, as in enumerate(loader, 1).
-            offset = "".join(f" + {ast.unparse(arg)}" for arg in start).removesuffix(" + 0")
-            return (
-                f"{text} counts from the start again after a resume inside an epoch, and the "
-                f"training depends on {ast.unparse(target.elts[0])}. Write "
-                f"enumerate({ast.unparse(call.args[0])}, {first_batch}{offset})"
-            )
     if name == "islice" and len(call.args) == 2 and "first_batch" not in text:
         return (
             f"{text} takes its full number of batches again after a resume inside an epoch. "
-            f"Subtract {first_batch} from that number"
+            "Subtract loader.first_batch from that number"
         )
     # A range over all batches ends with the loader, so only the use of its index matters.
     per_batch = text.startswith("range(len(")
-    is_harmless = per_batch and target is not None and not _counter_affects_training(target, loop)
+    names = (node for line in loop.body for node in ast.walk(line) if isinstance(node, ast.Name))
+    is_harmless = per_batch and all(node.id != getattr(target, "id", "") for node in names)
     if _is_range_with_constant_start(call) and not is_harmless:
         return (
             f"{text} begins again after a resume while the data continues. Use track.steps(n) "
-            f"for the steps of the run, or range({first_batch}, n) for those of an epoch"
+            "for the steps of the run, or range(loader.first_batch, n) for those of an epoch"
         )
     return None
 
@@ -175,7 +195,7 @@ def _describe_restart(
 def _loop_iterator_calls(
     target: ast.expr | None, source: ast.expr, scope: ast.AST, line: int
 ) -> Iterator[tuple[ast.expr | None, ast.Call]]:
-    """Yield the AST calls, such as `enumerate` or `range`, that build a `for` loop's iterator.
+    """Yield the AST calls, such as `islice` or `range`, that build a `for` loop's iterator.
 
     Each comes with the loop variable that is bound to its items.
     """
@@ -186,7 +206,7 @@ def _loop_iterator_calls(
     elif isinstance(source, ast.Call) and source.args:
         name = _callee_name(source)
         targets = target.elts if isinstance(target, ast.Tuple) else []
-        if name in ("enumerate", "islice", "range", "trange"):
+        if name in ("islice", "range", "trange"):
             yield target, source
         if name == "zip":
             for index, arg in enumerate(source.args):
@@ -208,76 +228,6 @@ def _values_assigned_to(scope: ast.AST, name: str) -> Iterator[ast.expr]:
             yield node.context_expr
 
 
-def _counter_affects_training(counter: ast.expr, loop: ast.For) -> bool:
-    """Return True if a loop counter, or a value derived from it, is used beyond logging."""
-    names = {node.id for node in ast.walk(counter) if isinstance(node, ast.Name)}
-    return _statements_affect_training(loop.body, names, guarded=False)
-
-
-def _statements_affect_training(body: list[ast.stmt], names: set[str], *, guarded: bool) -> bool:
-    """Return True if these statements use the loop counter to change the training.
-
-    Args:
-        body: The statements.
-        names: The variables that depend on the counter; derived variables are added in place.
-        guarded: True if the counter decides whether the statements run.
-    """
-    for statement in body:
-        children = list(ast.iter_child_nodes(statement))
-        expressions = [child for child in children if isinstance(child, (ast.expr, ast.withitem))]
-        depends = any(_reads_any_variable(part, names) for part in expressions)
-        if any(_expression_affects_training(part, names, guarded=guarded) for part in expressions):
-            return True
-        inner = [child for child in children if isinstance(child, ast.stmt)]
-        if depends and any(isinstance(child, _JUMPS) for child in inner):
-            return True
-        if isinstance(statement, (ast.Assign, ast.AugAssign, ast.AnnAssign)):
-            targets = statement.targets if isinstance(statement, ast.Assign) else [statement.target]
-            texts = [ast.unparse(target) for target in targets]
-            if (depends or guarded) and any(map(_TRAINING_TARGETS.search, texts)):
-                return True
-            if depends or (guarded and isinstance(statement, ast.AugAssign)):
-                names.update(texts)
-        decides = guarded or (depends and isinstance(statement, (ast.If, ast.While, ast.For)))
-        if _statements_affect_training(inner, names, guarded=decides):
-            return True
-    return False
-
-
-def _expression_affects_training(node: ast.AST, names: set[str], *, guarded: bool) -> bool:
-    """Return True if an expression lets a loop counter influence the training, not just logs.
-
-    It does if it passes the counter to a call that is not for logging, or makes a call such as
-    `optimizer.step()` under a condition on the counter.
-    """
-    if isinstance(node, ast.IfExp):
-        guarded = guarded or _reads_any_variable(node.test, names)
-    if isinstance(node, ast.Call):
-        name = ast.unparse(node.func)
-        if _LOGGING_CALLS.search(name) and name not in ("math.log", "np.log", "torch.log"):
-            return False
-        is_statistic = re.search(r"meter|metric|loss|time|acc|stat|\.(append|add)$", name.lower())
-        if _callee_name(node) in ("update", "append", "add") and is_statistic:
-            return False
-        if guarded and _MUTATING_CALLS.search(name):
-            return True
-        is_pure = _PURE_CALLS.match(name) or _callee_name(node) == "item"
-        if _reads_any_variable(node, names) and not is_pure:
-            return True
-    children = ast.iter_child_nodes(node)
-    return any(_expression_affects_training(child, names, guarded=guarded) for child in children)
-
-
-def _reads_any_variable(node: ast.AST, names: set[str]) -> bool:
-    """Return True if the syntax tree reads any of these variables."""
-    return any(
-        isinstance(part, (ast.Name, ast.Attribute, ast.Subscript))
-        and isinstance(part.ctx, ast.Load)
-        and ast.unparse(part) in names
-        for part in ast.walk(node)
-    )
-
-
 def _is_range_with_constant_start(call: ast.Call) -> bool:
     """Return True if an AST call is a `range` with a constant start, which a resume repeats."""
     if _callee_name(call) not in ("range", "trange") or "first_batch" in ast.unparse(call):
@@ -288,30 +238,6 @@ def _is_range_with_constant_start(call: ast.Call) -> bool:
 def _callee_name(call: ast.Call) -> str:
     """Return the name of the function that an AST call node calls: "step" for `opt.step()`."""
     return str(getattr(call.func, "attr", getattr(call.func, "id", "")))
-
-
-def _first_batch_owner(call: ast.Call, frame: FrameType) -> str:
-    """Return an expression for the tracked loader in a call such as `enumerate(tqdm(loader))`.
-
-    The result is "loader.loader" if the tracked loader is inside a wrapper, and "track" if no
-    single tracked loader is found.
-    """
-
-    def is_tracked(value: object) -> bool:
-        return hasattr(type(value), "first_batch")
-
-    for node in ast.walk(call):
-        if isinstance(node, (ast.Name, ast.Attribute)):
-            value = look_up_variable(node, frame, None)
-            if is_tracked(value):
-                return ast.unparse(node)
-            if not inspect.isgenerator(value) and (paths := find_members(value, is_tracked)):
-                return ast.unparse(node) + next(iter(paths))
-    variables = {**frame.f_globals, **read_variables(frame)}
-    names = [name for name, value in variables.items() if is_tracked(value)]
-    if len(names) == 1:
-        return names[0]
-    return "track"
 
 
 def _format_location(frame: FrameType) -> str:

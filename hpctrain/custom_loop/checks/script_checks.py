@@ -7,7 +7,10 @@ from functools import partial
 from torch.optim import Optimizer
 
 from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
-from hpctrain.custom_loop.checks.late_creation_check import refuse_late_creation
+from hpctrain.custom_loop.checks.late_creation_check import (
+    ReplacedOptimizerCheck,
+    refuse_late_creation,
+)
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
 from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
@@ -35,8 +38,11 @@ class ScriptChecks(LoopListener):
         self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
         held = [*state.objects.values(), *state.optimizers]
         self._carried = CarriedNumbersCheck(held, state.loaders.values(), self._warn)
-        for loader in state.loaders.values():
-            source = NonResumableLoopChecker(loader.warn_by_name)
+        self._replaced = ReplacedOptimizerCheck(manager)
+        self._may_refuse_loops = is_new_run and not manager.warnings.is_ignored("data")
+        self._loop_sources: dict[str, NonResumableLoopChecker] = {}
+        for name, loader in state.loaders.items():
+            source = self._loop_sources[name] = NonResumableLoopChecker(loader)
             loader.on_iter = source.warn_on_itertools_cycle
             loader.on_first_batch = source.warn_on_restarting_counter
             loader.watch_pass = partial(warn_of_unsaved_stream_state, warn=loader.warn_by_name)
@@ -57,6 +63,14 @@ class ScriptChecks(LoopListener):
             self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
 
     def on_first_update(self) -> None:
+        self._replaced.end_resume()
+        if self._may_refuse_loops:
+            lengths = [
+                each.length or 0 for each in self._state.loaders.values() if each.is_iterating
+            ]
+            n_steps = max([*lengths, *self._position.loops.step_ends.values()], default=0)
+            for name, source in self._loop_sources.items():
+                source.refuse_certain_faults(name, n_steps)
         if self._may_refuse:
             refuse_additions(self._state, self._checkpoints.setup.list_added_parameters())
         self.untracked.warn_of_lost_state()
@@ -72,6 +86,7 @@ class ScriptChecks(LoopListener):
             )
 
     def on_epoch_end_or_save(self) -> None:
+        self._replaced.record()
         self.untracked.warn_of_unsaved_objects()
         self._restarted.record()
 

@@ -66,6 +66,10 @@ class UnsavedStateChecker:
         """Stop watching schedulers, scalers and EMA models."""
         self._patches.close()
 
+    def note_saved(self, objects: list[Any]) -> None:
+        """Never warn about these objects, which a framework callback saves."""
+        self._checked.update(objects)
+
     @never_raises
     def watch_new_objects(self) -> None:
         """Look for objects that the script has created since the last call, and watch them."""

@@ -427,8 +427,8 @@ class LoopHandle:
     def first_batch(self) -> int:
         """The index of the batch at which an interrupted epoch resumes, and otherwise 0. Local.
 
-        Count batches with `enumerate(loader, track.first_batch)`. If you passed several data
-        loaders to `track`, use the `first_batch` attribute of each loader instead.
+        In a function that uses it, count batches with `enumerate(loader, track.first_batch)`. If
+        you passed several data loaders to `track`, use each loader's `first_batch` instead.
         """
         manager = self._context.resume_manager
         loaders = manager.loaders.values() if manager else ()

@@ -14,6 +14,7 @@ from hpctrain.control.run_manager import RunManager
 from hpctrain.custom_loop.core.method_arguments import refuse_method_dictionaries
 from hpctrain.custom_loop.model.rng import LoopRngState
 from hpctrain.custom_loop.resume.data_change_check import DataChangeCheck
+from hpctrain.custom_loop.resume.enumerate_counts import EnumerateCounts
 from hpctrain.custom_loop.resume.loop_position import LoopPosition
 from hpctrain.custom_loop.resume.loop_record import LoopRecord
 from hpctrain.custom_loop.resume.persistent_workers import PersistentWorkerStarts
@@ -76,6 +77,7 @@ class LoopCheckpoints:
         self.worker_starts = PersistentWorkerStarts()
         self.random_replay = RandomReplay(comm, state.objects, state.gpu)
         self._data = DataChangeCheck(comm, state.loaders, setup.warnings)
+        self.enumerate_counts = EnumerateCounts(state.loaders, setup.warnings)
         self.offsets = RankOffsetCheck(comm, state, run_manager.resume_checkpoint, setup.warnings)
         self._phase = Phase.TRAINING
         self._restored: dict[str, State] = {}
@@ -88,6 +90,8 @@ class LoopCheckpoints:
         """The checkpoint size of the error-feedback residuals and the synchronization rules."""
         self._saved_point: object = None
         """The loop and loader position at the last checkpoint."""
+        self.further_optimizers = ""
+        """The entry of `LoopRecord` with this name, which `ReplacedOptimizerCheck` updates."""
         self.has_unsaved_update = False
         """True if an optimizer has stepped since the last checkpoint."""
         self.first_inputs = ""
@@ -139,6 +143,8 @@ class LoopCheckpoints:
         self._data.compare(record, is_restart=is_restart)
         self._position.loops.load_record(record)
         self.worker_starts.load_record(record)
+        self.enumerate_counts.load_record(record)
+        self.further_optimizers = record.get("further_optimizers", "")
         self.first_inputs = record.get("first_inputs", "")
         self._saved_point = self._position.resume_point
         for optimizer in state.optimizers:
@@ -146,9 +152,11 @@ class LoopCheckpoints:
             torch_compat.mark_optimizer_stepped(optimizer)
 
     def watch_loaders(self, patches: ExitStack) -> None:
-        """Observe where data loaders draw random numbers, until `patches` is closed. Local."""
+        """Observe the loaders' random numbers and counts, until `patches` is closed. Local."""
         replay = self.random_replay
         self.worker_starts.watch(patches)
+        patches.callback(self.enumerate_counts.close)
+        self.enumerate_counts.hide_builtin()
         patches.callback(replay.untracked_loaders.close)
         for name, loader in self._state.loaders.items():
             loader.after_pass = partial(replay.visit, f"after_pass.{name}")
@@ -307,8 +315,12 @@ class LoopCheckpoints:
         record |= self._data.checkpoint_entries()
         record |= self._state.rescaler.checkpoint_entries()
         record |= self.worker_starts.checkpoint_entries()
+        if self._comm.rank == 0:
+            record |= self.enumerate_counts.checkpoint_entries() or {}
         if self.first_inputs:
             record["first_inputs"] = self.first_inputs
+        if self.further_optimizers:
+            record["further_optimizers"] = self.further_optimizers
         record["after_loop"] = after_loop
         if self._phase is Phase.JOINING:
             record["at_join"] = True

@@ -42,6 +42,10 @@ class LoopRecord(TypedDict, total=False):
     """JSON: the flags that the script has changed since `track`, by parameter."""
     bucket_orders: str
     """JSON: the order of the parameters in each DDP wrapper's buckets."""
+    enumerate: str
+    """JSON: the counts of the `enumerate` objects around each loader, and their modules."""
+    further_optimizers: str
+    """JSON: the variables of each optimizer that was not given to `track`."""
     started_loaders: str
     """JSON: the loaders that have started persistent workers."""
     first_inputs: str

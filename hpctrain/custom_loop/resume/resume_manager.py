@@ -448,6 +448,7 @@ class ResumeManager:
     def _after_first_update(self) -> None:
         """Reserve the memory for a loop's checkpoints; in the first loop, also warn. Local."""
         if not self._has_warmed_up:
+            self.checkpoints.enumerate_counts.close()
             self.listener.on_first_update()
             if self._comm.rank == 0:
                 script_completion.remove_earlier_marker(self.lock.run.folder.path)

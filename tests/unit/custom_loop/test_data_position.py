@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.util
 import itertools
 import random
+import sys
+from textwrap import indent
 
 import pytest
 import torch
@@ -39,6 +42,10 @@ class Stream(IterableDataset):
 
 def distributed(comm):
     return DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 1, 0))
+
+
+def plain(comm):
+    return DataLoader(DATA, 4, shuffle=True)
 
 
 def stream(comm):
@@ -216,38 +223,89 @@ def test_a_wrong_sampler_epoch_causes_a_warning(tmp_path):
     assert "set_epoch(1), and the resumed script has set 0" in warnings_of(tmp_path)
 
 
-ENUMERATE = "for i, x in enumerate(loader):\n train(x)\n "
-REMEDY = "Write enumerate(loader, loader.first_batch)"
+def scripted(folder, source):
+    """Return a loop whose source is a module of its own."""
+    script = folder / "train.py"
+    header = "from itertools import *\nbar = lambda items: (x for x in items)\n"
+    body = indent(f"optimizer = track.model.optimizer\n{source}", " ")
+    script.write_text(f"{header}def loop(track, loader, train):\n{body}")
+    spec = importlib.util.spec_from_file_location("scripted_loop", script)
+    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module.loop
+
+
+@pytest.fixture(autouse=True)
+def forget_script():
+    yield
+    if module := sys.modules.pop("scripted_loop", None):
+        assert "enumerate" not in vars(module)
+
+
+EPOCHS = "for epoch in track.epochs(4):\n "
+ENDLESS = "endless = (x for _ in count() for x in loader)\n"
 
 
 @pytest.mark.parametrize(
-    ("source", "expected"),
+    "source",
     [
-        (ENUMERATE + "if (i + 1) % 4 == 0: optimizer.step()", REMEDY),
-        (ENUMERATE + "t = i / 3\n optimizer.param_groups[0]['lr'] = t", REMEDY),
-        (ENUMERATE + "if i == 9: break", REMEDY),
-        ("for i, x in enumerate(loader, 1): train(x, i)", "loader.first_batch + 1)"),
-        ("b = bar(enumerate(zip(loader, 'abc')))\nfor i, (x, _) in b: train(x, i)", "first_batch"),
-        ("for i, x in zip(range(2), loader): train(x)", "range(2) begins again"),
-        ("for x in islice(loader, 2): train(x)", "Subtract loader.first_batch"),
-        ("b = cycle(loader)\nfor _ in track.steps(4): train(next(b))", "yield from loader"),
-        ("b = iter(loader)\nfor _ in range(2):\n next(b)\n optimizer.step()", "track.steps(n)"),
-        (ENUMERATE + "if i % 100 == 0: print(f'{i}', x.sum().item())", None),
-        (ENUMERATE + "n = 3 * i + len(x)\n track.record(mean=x.sum().item() / (n + 1))", None),
-        (ENUMERATE + "if i % 9 == 8:\n  evaluate(i)\n  model.train()\n  if dry: break", None),
-        ("for i, x in enumerate(loader):\n if i == 1: break", None),
-        ("for x, _ in zip(loader, cycle(track.counters)): train(x)", None),
-        ("for _, x in zip(track.steps(2), loader): train(x)", None),
+        EPOCHS + "for i, x in enumerate(loader): train(x, i)",
+        EPOCHS + "for i, x in enumerate(bar(loader), start=1): train(x, i)",
+        EPOCHS + "for i, (x, _) in bar(enumerate(zip(loader, count()), 3 * epoch)): train(x, i)",
+        "for _ in range(4):\n for i, x in enumerate(loader):\n  train(x, i)\n  if i == 2: break",
+        ENDLESS + "for i, x in enumerate(endless):\n train(x, i)\n if i == 11: break",
+        ENDLESS + "both = enumerate(endless)\nfor _ in track.steps(12): train(*next(both)[::-1])",
+        # These count correctly by themselves.
+        EPOCHS + "first = loader.first_batch\n for i, x in enumerate(loader): train(x, first + i)",
+        EPOCHS + "for x in loader: train(x, *enumerate('ab'))",
+        ENDLESS
+        + "for _ in track.steps(12):\n for i, x in enumerate(islice(endless, 1)): train(x, i)",
     ],
 )
-def test_the_first_job_warns_of_a_counter_that_would_restart(tmp_path, source, expected):
-    def loop(track, loader, train):
-        script = tmp_path / "train.py"
-        script.write_text(source)
-        names = {"track": track, "loader": loader, "train": train, **vars(itertools)}
-        names |= {"optimizer": track.model.optimizer, "bar": lambda items: (x for x in items)}
-        exec(compile(source, script, "exec"), names)  # noqa: S102
+def test_enumerate_counts_as_without_a_stop(tmp_path, source):
+    loop = scripted(tmp_path, source)
+    parts = [job(tmp_path / "parts", loop, plain, stop_at) for stop_at in (4, 1, 1, 2, None)]
+    assert sum(parts, []) == job(tmp_path / "whole", loop, plain)
+    assert "enumerate" not in warnings_of(tmp_path / "parts")
 
-    job(tmp_path / "run", loop)
-    warnings = warnings_of(tmp_path / "run")
-    assert expected in warnings if expected else not warnings
+
+@pytest.mark.parametrize("start", ["0", "(lambda: loader.first_batch)()"])
+@pytest.mark.parametrize("shares", [False, True])
+def test_enumerate_follows_another_batch_size(tmp_path, start, shares):
+    def sized(size):
+        loader = DataLoader(DATA, size)
+        return lambda comm: hpctrain.share(loader, comm=comm) if shares else loader
+
+    loop = scripted(tmp_path, f"for i, x in enumerate(loader, {start}): train(x, i)")
+    job(tmp_path / "run", loop, sized(2), stop_at=4)
+    assert job(tmp_path / "run", loop, sized(4)) == [([8, 9, 10, 11], 2)]
+
+
+@pytest.mark.parametrize(
+    ("source", "remedy"),
+    [
+        ("for i, x in zip(range(2), loader): optimizer.step()", r"range\(2\) begins again"),
+        ("for x in islice(loader, 2): optimizer.step()", "Subtract loader.first_batch"),
+        ("b = cycle(loader)\nfor _ in track.steps(4): next(b), optimizer.step()", "yield from"),
+        ("b = iter(loader)\nfor _ in range(2):\n next(b)\n optimizer.step()", "track.steps"),
+    ],
+)
+def test_the_first_job_refuses_a_limit_that_would_restart(tmp_path, source, remedy):
+    with pytest.raises(RankError, match=f"UsageError.*{remedy}"):
+        job(tmp_path / "run", scripted(tmp_path, source))
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "for x, _ in zip(loader, cycle(track.counters)): optimizer.step()",
+        "for _, x in zip(track.steps(2), loader): optimizer.step()",
+        "b = cycle(loader)\nfor _ in track.steps(3): next(b), optimizer.step()",
+        "limit = None\nfor x in islice(loader, limit): optimizer.step()",
+        "left = 2 - loader.first_batch\nfor x in islice(loader, left): optimizer.step()",
+        "for x in islice(loader, 2): train(x)\nfor x in loader: optimizer.step()",
+        ENDLESS + "for _ in 'ab':\n for x in islice(endless, 2): train(x)\n optimizer.step()",
+    ],
+)
+def test_a_similar_loop_is_not_refused(tmp_path, source):
+    job(tmp_path / "run", scripted(tmp_path, source))

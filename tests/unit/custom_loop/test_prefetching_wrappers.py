@@ -107,6 +107,29 @@ def filtered(track, loader, train):
             train(batch)
 
 
+def counted_plainly(track, loader, train):
+    def prefetch():
+        waiting = None
+        for i, batch in enumerate(loader):
+            if waiting:
+                yield waiting
+            waiting = batch, i
+        yield waiting
+
+    for _ in track.epochs(2):
+        for j, (batch, i) in enumerate(prefetch()):
+            train(batch, i, j)
+
+
+def counted_after_creation(track, loader, train):
+    for _ in track.epochs(2):
+        prefetcher = WithNext(loader)
+        for i, batch in enumerate(
+            itertools.takewhile(torch.is_tensor, (prefetcher.next() for _ in range(9)))
+        ):
+            train(batch, i)
+
+
 def plain(loader):
     return loader
 
@@ -131,6 +154,8 @@ def slow(*values):
         slow(accumulating_and_skipping, plain),
         slow(grouped, plain),
         slow(filtered, plain),
+        slow(counted_plainly, plain),
+        slow(counted_after_creation, plain),
     ],
 )
 def test_a_resume_loses_no_prefetched_batch(tmp_path, loop, give):
@@ -189,15 +214,3 @@ def test_a_wrapper_around_two_loaders_is_refused(tmp_path):
     with pytest.raises(RankError, match="each of them: loader.loader, loader.depth") as caught:
         job(tmp_path, counted, give=lambda loader: Ahead(loader, DataLoader(DATA)))
     assert isinstance(caught.value.__cause__, UsageError)
-
-
-@pytest.mark.parametrize(("give", "owner"), [(Ahead, "data"), (plain, "data.loader")])
-def test_the_enumerate_advice_names_an_object_with_a_first_batch_attribute(tmp_path, give, owner):
-    def loop(track, given, train):
-        data = given if give is Ahead else Ahead(given)
-        for i, batch in enumerate(data):
-            train(batch, i)
-        assert eval(f"{owner}.first_batch") == 0  # noqa: S307
-
-    job(tmp_path, loop, give=give)
-    assert f"Write enumerate(data, {owner}.first_batch)" in read_resume_warnings(tmp_path)[0][1]
