@@ -18,9 +18,12 @@ from hpctrain.runs.experiment.launch_record import Launch
 from hpctrain.runs.experiment.matching import format_continue_option, has_script_ended
 from hpctrain.runs.experiment.source_files import SourceFile, list_edited_files
 from hpctrain.runs.schedulers.registry import SCHEDULERS
+from hpctrain.runs.status import read_status
 
 NEW_RUN_VAR = "HPCTRAIN_NEW_AFTER_EDIT"
 """If it is 1, a launch that would be refused because of an edit begins a new run."""
+_FOLLOW_UP_S = 600
+"""The time within which a job script submits its follow-up job after the training has stopped."""
 
 
 def wants_new_run() -> bool:
@@ -55,22 +58,25 @@ def must_begin_afresh(launch: Launch, earlier: Launch, run: Path) -> bool:
     job = launch.job
     if not edited or job.is_automatic or job.is_restart_of(earlier.job):
         return False
-    if job.id and _was_queued_before(job, edited, run):
+    if job.id and _is_unattended(job, earlier.job, edited, run):
         return False
     if wants_new_run():
         return True
     raise make_edit_error(edited, run)
 
 
-def _was_queued_before(job: JobIdentity, edited: Sequence[SourceFile], run: Path) -> bool:
-    """Return True if a job was queued before the edits, or may have been and has work left."""
+def _is_unattended(
+    job: JobIdentity, earlier: JobIdentity, edited: Sequence[SourceFile], run: Path
+) -> bool:
+    """Return True unless a person has queued the job after the edits, as far as that is known."""
     if find_submission_time_s() is not None:  # `hpctrain submit` has looked for earlier edits
         return True
     scheduler = SCHEDULERS["slurm" if "SLURM_JOB_ID" in os.environ else "pbs"]
     queued_s = scheduler.get_queue_time_s(job.id)
     if queued_s is not None:
         # The scheduler leaves out the fraction of the second.
-        return all(file.modified_s > queued_s + 1 for file in edited)
+        was_queued_before = all(file.modified_s > queued_s + 1 for file in edited)
+        return was_queued_before or _is_follow_up(queued_s, earlier, edited, run)
     if has_script_ended(run):
         return False
     warn_user(
@@ -78,6 +84,19 @@ def _was_queued_before(job: JobIdentity, edited: Sequence[SourceFile], run: Path
         f"was queued before that, so it continues {run}"
     )
     return True
+
+
+def _is_follow_up(
+    queued_s: float, earlier: JobIdentity, edited: Sequence[SourceFile], run: Path
+) -> bool:
+    """Return True if the run's last job has submitted this one, from its node and in its time."""
+    host = os.environ.get("SLURM_SUBMIT_HOST") or os.environ.get("PBS_O_HOST", "")
+    status = read_status(run)
+    if not status or host.partition(".")[0] != earlier.values.get("host") or has_script_ended(run):
+        return False
+    # On a single machine, a person submits from there too, but usually edits after the stop.
+    was_training = all(file.modified_s <= status.updated_s for file in edited)
+    return was_training and queued_s <= status.updated_s + _FOLLOW_UP_S
 
 
 def set_aside(run: Path) -> None:

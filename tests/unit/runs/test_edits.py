@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import time
 from pathlib import Path
 
@@ -148,6 +149,35 @@ def test_a_job_continues_unless_a_person_has_started_it_after_the_edit(
     earlier = store(launch())
     edit()
     assert is_refused(start_job(monkeypatch, answer, **variables), earlier) != continues
+
+
+@pytest.mark.parametrize("scheduler", ["slurm", "pbs"])
+@pytest.mark.parametrize(
+    ("host", "edited_s", "queued_s", "state", "continues"),
+    [
+        ("node1.cluster", -60, 5, "stopped", True),
+        ("node1", -60, -30, "stopped", True),
+        ("login1", -60, 5, "stopped", False),
+        ("node1", 30, 60, "stopped", False),
+        ("node1", -60, 3600, "stopped", False),
+        ("node1", -60, 5, "complete", False),
+    ],
+)
+def test_a_job_that_the_last_one_has_submitted_continues(
+    scheduler, host, edited_s, queued_s, state, continues, monkeypatch
+):
+    job_id, submit_host, describe = {
+        "slurm": ("SLURM_JOB_ID", "SLURM_SUBMIT_HOST", squeue),
+        "pbs": ("PBS_JOBID", "PBS_O_HOST", qstat),
+    }[scheduler]
+    monkeypatch.setattr(socket, "gethostname", lambda: "node1")
+    earlier = store(start_job(monkeypatch, "", **{job_id: "7"}), state=state)
+    stopped_s = int(time.time())
+    edit()
+    os.utime("train.py", (0, stopped_s + edited_s))
+    answer = describe(stopped_s + queued_s)
+    later = start_job(monkeypatch, answer, **{job_id: "8", submit_host: host})
+    assert is_refused(later, earlier) != continues
 
 
 def test_a_job_of_submit_is_not_checked_again(monkeypatch):
