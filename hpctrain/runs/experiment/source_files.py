@@ -21,6 +21,12 @@ from hpctrain.runs.size_limited_read import read_with_size_limit
 _SCRIPT = "script"
 """The key of the script, which stays the same if the script is renamed."""
 _SETTINGS_WORD = re.compile("conf|cfg|setting|param")
+_PATH_IN_SCRIPT = r"""(?:\b(?:args|opts?|options|flags|FLAGS)\.(\w+)|["']([^"'\n]+)["'])"""
+_WRITES = re.compile(
+    rf"""open\({_PATH_IN_SCRIPT}, *(?:mode=)?["'](?:[wa]|r\+)"""
+    rf"""|(?<!/)(?<!/ ){_PATH_IN_SCRIPT}\)?\.(?:write_text\(|open\(["'][wa])"""
+    rf"""|OmegaConf\.save\(\w+, *{_PATH_IN_SCRIPT}\)"""
+)
 
 
 class SourceFile(BaseModel, frozen=True):
@@ -32,7 +38,7 @@ class SourceFile(BaseModel, frozen=True):
     """The CRC-32 of the text with its secrets masked, so that a renewed secret is no edit."""
     modified_s: float
     may_be_output: bool = False
-    """True if nothing in the command says that the script only reads this file."""
+    """True if the script writes this file, or the command does not say that it only reads it."""
 
 
 def read_source_files(
@@ -50,6 +56,7 @@ def read_source_files(
     is_installed = not LIBRARY_FOLDERS.isdisjoint(Path(script).parts)
     if script and not is_installed and (file := _read_file(script, start)):
         files[_SCRIPT] = file
+    rewritten = _list_rewritten(script, start)
     words = [word for argument in arguments for word in argument.split("=", 1)]
     for previous, word in pairwise(["", *words]):
         is_included = word.startswith("@")  # argparse reads further arguments from such a file
@@ -58,10 +65,26 @@ def read_source_files(
         # Scripts also write their results in these formats, above all in JSON.
         is_unclear = not is_included and (previous.startswith("-") or word.endswith(".json"))
         may_be_output = is_unclear and not _SETTINGS_WORD.search(f"{previous} {word}")
+        option = previous.lstrip("-").replace("-", "_")
+        if not previous.startswith("-"):  # the script's name for such an argument is unknown
+            option = next(filter(_SETTINGS_WORD.search, rewritten), "")
+        may_be_output |= not rewritten.isdisjoint({option, word})
         file = _read_file(word.removeprefix("@"), start, may_be_output=may_be_output)
         if file and file.modified_s < began_s:
             files[file.name] = file
     return files
+
+
+def _list_rewritten(script: str, start: Path) -> set[str]:
+    """Return the options and the paths whose files a script's text opens for writing.
+
+    A file's time does not tell who has changed it, and watching `open` would slow down the steps.
+    """
+    try:
+        text = read_with_size_limit(start / script, MAX_CONFIG_BYTES).decode("latin-1")
+    except OSError:
+        return set()
+    return {name for names in _WRITES.findall(text) for name in names if name}
 
 
 def read_again(files: Mapping[str, SourceFile]) -> dict[str, SourceFile]:

@@ -89,6 +89,31 @@ def test_a_file_that_changes_during_the_run_counts_only_if_it_holds_settings(arg
     assert is_refused(launch(arguments), earlier) != is_output
 
 
+@pytest.mark.parametrize(
+    ("arguments", "line", "is_output"),
+    [
+        ("--config a.yaml", 'yaml.dump(config, open(args.config, "w"))', True),
+        ("--config-file=a.yaml", "Path(args.config_file).write_text(text)", True),
+        ("--config a.yaml", "OmegaConf.save(config, args.config)", True),
+        ("a.yaml", 'with args.settings.open("w") as file:', True),
+        ("a.yaml", "open('a.yaml', mode='a')", True),
+        ("--config a.yaml", 'open(args.config, "r")', False),
+        ("--config a.yaml", 'open(os.path.join(out, "a.yaml"), "w")', False),
+        ("--config a.yaml", '(out / "a.yaml").write_text(text)', False),
+        ("--config a.yaml", 'open(args.config_copy, "w")', False),
+    ],
+)
+def test_settings_that_the_script_rewrites_count_only_after_its_end(arguments, line, is_output):
+    Path("train.py").write_text(line)
+    Path("a.yaml").write_text("epoch: 1")
+    earlier = launch(arguments)
+    Path("a.yaml").write_text("epoch: 2")
+    store(earlier)
+    assert is_refused(launch(arguments), earlier) != is_output
+    edit("a.yaml", "lr: 2")
+    assert is_refused(launch(arguments), earlier)
+
+
 def test_settings_that_the_script_writes_at_its_start_are_no_edit():
     edit("a.yaml", "began: monday")
     earlier = store(launch("--config a.yaml", began_s=LATER_S - 1))
