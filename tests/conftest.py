@@ -175,6 +175,27 @@ def equal_draws(request: pytest.FixtureRequest) -> None:
         torch.default_generator.manual_seed(0)  # torch.manual_seed formats three tracebacks
 
 
+@pytest.fixture(autouse=True, scope="session")
+def variables_of_tests() -> Iterator[Callable[[str, str], bool]]:
+    """Leave the tests' own variables out of checkpoints, and yield the function that was replaced.
+
+    They record what several jobs have done, and all simulated ranks share them.
+    """
+    from hpctrain.custom_loop.checks.loop_source import is_library  # the checks keep the original
+    from hpctrain.custom_loop.variables import scopes
+
+    tests = str(ROOT / "tests")
+    scopes.is_library = lambda module, file: file.startswith(tests) or is_library(module, file)
+    yield is_library
+    scopes.is_library = is_library
+
+
+@pytest.fixture
+def saves_variables(variables_of_tests, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Checkpoints hold the variables of the test's functions, as they do those of a script."""
+    monkeypatch.setattr("hpctrain.custom_loop.variables.scopes.is_library", variables_of_tests)
+
+
 @pytest.fixture(autouse=True)
 def hooks_of_pytest() -> Iterator[None]:
     """A start inside a test sets hooks that end the process when a thread fails, later ones too."""

@@ -19,6 +19,7 @@ import json
 import re
 import tempfile
 import warnings
+from array import array
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -114,7 +115,7 @@ class MultiRankApi:
         self._comm, self._attach, self._out = comm, MODES[mode], out
         self._stops_after = STOP_AFTER[mode] if stops else -1
         self.syncs: list[Any] = []
-        self.losses: list[float] = []
+        self.losses = array("d")  # a resume would restore a list
 
     def attach(self, model: nn.Module, optimizer: Any = None, **options: Any) -> Any:
         sync = self._attach(model, optimizer, comm=self._comm, **options)
@@ -141,9 +142,9 @@ def clone_weights(models: list[nn.Module]) -> Weights:
 
 def run_loop(
     loop: Loop, mode: str, ranks: int, out: Path, *, noise: float = 1.0, stops: bool = False
-) -> list[tuple[list[float], Weights]]:
+) -> list[tuple[Any, Weights]]:
     """Run a loop on threads; return each rank's losses and weights (no weights if it stopped)."""
-    results: list[tuple[list[float], Weights]] = [([], [])] * ranks
+    results: list[tuple[Any, Weights]] = [([], [])] * ranks
 
     def rank_program(comm: Communicator) -> None:
         script = MultiRankApi(comm, mode, out, stops=stops)

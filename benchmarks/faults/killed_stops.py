@@ -14,7 +14,7 @@ import random
 import signal
 import tempfile
 import time
-from collections import Counter
+from collections import Counter, UserDict
 from multiprocessing.connection import Connection
 from pathlib import Path
 
@@ -38,7 +38,7 @@ def train(run: Path, steps: int, parent: Connection) -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(1000, 2000), nn.Dropout(), nn.Linear(2000, 1000))
     optimizer = torch.optim.AdamW(model.parameters())
-    checksums = {}
+    checksums: UserDict[int, bytes] = UserDict()  # a resume would restore a plain dictionary
     for step in hpctrain.track(model, optimizer, out=run).steps(10_000):
         moments = [tensor for state in optimizer.state.values() for tensor in state.values()]
         tensors = [*model.parameters(), *moments, torch.get_rng_state()]
@@ -47,7 +47,7 @@ def train(run: Path, steps: int, parent: Connection) -> None:
         optimizer.step()
         optimizer.zero_grad()
         if len(checksums) == steps:
-            parent.send(checksums)
+            parent.send(checksums.data)
             signal.raise_signal(signal.SIGUSR1)
 
 

@@ -134,6 +134,7 @@ class FrameworkCheckpointer:
         self._manager = manager
         manager.position.has_known_end = True
         manager.checkpoints.random_replay.disable_marks()
+        manager.state.variables.close()  # the loop's state lives in attributes here
         # The framework or a callback holds these kinds of objects. `AttributeCheckpointer` saves
         # the remaining ones, or warns about them.
         assert isinstance(manager.listener, ScriptChecks)

@@ -20,6 +20,7 @@ These subpackages implement them. Each imports only those below it:
 - `grad_sync`: the autograd hooks and the gradient reducer behind `attach`.
 - `checks`: warnings about the script.
 - `resume`: checkpointing, stopping, restoring and metrics logging behind `track`.
+- `variables`: what the loop has changed in the script's own variables.
 - `batch_size`: the measurement of gradient diversity, and the adaptive batch size.
 - `loader`: `DataLoader` wrappers that split batches across ranks and resume inside an epoch.
 - `model`: the record of a model, with its exchange and random numbers.

@@ -73,6 +73,9 @@ def track(
     checkpoint. You do not need to change how your loop iterates over the data loader. A resumed run
     continues with the first sample that the interrupted run had not yet used.
 
+    Checkpoints also hold the variables that your loop changes, such as a best loss, a counter or a
+    moving average of the weights.
+
     hpctrain seeds the data loader's worker processes anew for each batch. Random data augmentations
     therefore draw different random numbers with `track` than without `track`.
 

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import io
 import json
+import re
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path, PurePath
 from typing import Any, cast
 
 import numpy as np
@@ -31,6 +33,7 @@ _REAL_KINDS = "biuf"
 # Checkpoints store these tags, so their values must stay.
 _DTENSOR_TAG = "spread"
 _BOUNDED_DEQUE_TAG = "bounded"
+_Create = Callable[[str, Any], Any]
 
 
 def serialize(
@@ -65,16 +68,20 @@ def serialize(
     return text, [local_shard(tensor) for tensor in packer.tensors]
 
 
-def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
+def deserialize(
+    text: str, tensors: list[Tensor], current: Any = None, create: _Create | None = None
+) -> Any:
     """Rebuild a nested value from the JSON text and the tensors of `serialize`.
 
     Args:
         text: The JSON text.
         tensors: The tensors that it refers to.
         current: The value as it is now, which supplies the objects and functions.
+        create: Takes the class name and the state of an object that `current` lacks, and returns
+            an object to load the state into; None leaves the place as it is.
 
     Raises:
-        ValueError: `current` has no object where one was stored.
+        ValueError: `current` has no object where one was stored, and `create` is not given.
     """
     deferred: list[_SavedObjectPlaceholder] = []
 
@@ -102,6 +109,8 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
             return np.dtype(dtype).type(number)
         if kind == "bytes":
             return bytes.fromhex(content)
+        if kind == "path":
+            return Path(content) if isinstance(content, str) else content  # or a lost secret
         if kind == "BytesIO":
             return io.BytesIO(bytes.fromhex(content))
         if kind == "sparse":
@@ -115,15 +124,15 @@ def deserialize(text: str, tensors: list[Tensor], current: Any = None) -> Any:
         return _SEQUENCES[kind](content) if kind in _SEQUENCES else _MAPPINGS[kind](dict(content))
 
     value = json.loads(text, object_hook=decode)
-    return _restore_objects(value, current) if deferred and current is not None else value
+    return _restore_objects(value, current, create) if deferred and current is not None else value
 
 
-def count_serialized_objects(text: str) -> int:
-    """Count the custom Python objects, such as RNGs, in the JSON text of a saved state.
+def list_serialized_objects(text: str) -> list[str]:
+    """Return the class names of the Python objects, such as RNGs, in the text of a saved state.
 
     They are not pickled, so `deserialize` can only restore them into existing objects (`current`).
     """
-    return text.count('{"object": ')  # quotes inside strings are escaped
+    return re.findall(r'{"object": {"list": \["(\w+)', text)  # quotes inside strings are escaped
 
 
 def serialized_dtensor_shapes(text: str) -> dict[int, tuple[int, ...]]:
@@ -154,7 +163,7 @@ class _SavedObjectPlaceholder:
     content: Any
 
 
-def _restore_objects(value: Any, current: Any) -> Any:
+def _restore_objects(value: Any, current: Any, create: _Create | None) -> Any:
     """Load the saved states of custom Python objects into the objects that the script has now.
 
     `value` is a deserialized nested value with a placeholder for each object. Each is replaced by
@@ -166,22 +175,28 @@ def _restore_objects(value: Any, current: Any) -> Any:
         from hpctrain.params import stateful_objects
 
         name, state = value.content
+        if create and stateful_objects.get_object_state(current) is None:
+            if (created := create(name, state)) is None:
+                return current
+            current = created
         if (live_state := stateful_objects.get_object_state(current)) is None:
             raise ValueError(
                 f"the checkpoint holds the state of a {name}, where the script has a "
                 f"{type(current).__name__}. Create that object before hpctrain restores it"
             )
-        return stateful_objects.restore_object_state(current, _restore_objects(state, live_state))
+        state = _restore_objects(state, live_state, create)
+        return stateful_objects.restore_object_state(current, state)
     if isinstance(value, dict):
         known = current if isinstance(current, Mapping) else {}
         for key, entry in value.items():
-            value[key] = _restore_objects(entry, known.get(key))
+            value[key] = _restore_objects(entry, known.get(key), create)
     elif type(value) in (list, tuple):
         # The current sequence may be shorter than the saved one, or missing.
         current_entries = current if isinstance(current, (list, tuple)) else ()
         current_by_index = dict(enumerate(current_entries))
         restored = [
-            _restore_objects(entry, current_by_index.get(i)) for i, entry in enumerate(value)
+            _restore_objects(entry, current_by_index.get(i), create)
+            for i, entry in enumerate(value)
         ]
         return type(value)(restored)
     return value
@@ -225,6 +240,8 @@ class _JsonStateEncoder:
             return {"scalar": [str(value.dtype), value.item()]}
         if isinstance(value, bytes):
             return {"bytes": value.hex()}
+        if isinstance(value, PurePath) and self.objects:
+            return {"path": self.encode(str(value), label)}
         if isinstance(value, io.BytesIO):
             return {"BytesIO": value.getvalue().hex()}
         if isinstance(value, torch.Size):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import inspect
 import json
 import random
 from argparse import Namespace
+from collections.abc import Callable, Iterable
 from enum import Enum
 from types import SimpleNamespace
 from typing import Any
@@ -14,6 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import distributed as dist
+from torch import nn
 
 _SETTING_TYPES = (torch.dtype, torch.device, torch.qscheme)
 _DDP_HOOKS_PACKAGE = "torch.distributed.algorithms.ddp_comm_hooks."
@@ -90,6 +93,18 @@ def restore_object_state(value: Any, state: Any) -> Any:
         for name, attribute in state.items():
             object.__setattr__(value, name, attribute)  # also works on a frozen dataclass
     return value
+
+
+def copy_model(models: Iterable[nn.Module], fits: Callable[[nn.Module], bool]) -> nn.Module:
+    """Return a copy of the first model or submodule that `fits`, to load a saved copy into.
+
+    Raises:
+        ValueError: None of them fits.
+    """
+    for part in (part for model in models for part in model.modules()):
+        if fits(part):
+            return copy.deepcopy(part)
+    raise ValueError("the script has no model of which it is a copy. Create it before the loop")
 
 
 def rng_state_bytes(rng: Any) -> bytes:

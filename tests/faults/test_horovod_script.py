@@ -82,10 +82,7 @@ def test_a_stopped_horovod_script_ends_like_one_without_hpctrain(jobs):
     for rank in range(2):
         expected = json.loads(Path(f"{plain}.{rank}.json").read_text())
         resumed = json.loads(Path(f"{tracked}.{rank}.json").read_text())
-        steps_left = len(resumed["losses"])
-        assert 0 < steps_left <= len(expected["losses"]) - 11
-        assert resumed["losses"] == expected["losses"][-steps_left:]
-        assert resumed["weights"] == expected["weights"]
+        assert resumed == expected
 
 
 @needs_horovod

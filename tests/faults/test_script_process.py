@@ -214,7 +214,8 @@ def test_an_exception_after_join_leaves_the_run_and_the_script_unfinished(fail):
 @pytest.mark.cold
 def test_an_unset_loop_variable_hidden_by_sys_exit_does_not_fail_a_complete_run():
     Path("framework.py").write_text(FRAMEWORK.replace("raise error", "error()"))
-    Path("train.py").write_text(TRAINING + "    print(step)\nimport framework; framework.run(main)")
+    ending = "        unsaved = object()\n    print(unsaved)\nimport framework; framework.run(main)"
+    Path("train.py").write_text(TRAINING + ending)
     for _ in range(2):
         code, _, errors = python(*RUN, "train.py", HPCTRAIN_REPORTS="reports")
         assert (code, state()) == (0, "complete"), errors

@@ -8,7 +8,7 @@ from hpctrain.errors import EXIT_INTERNAL, EXIT_STOPPED, EXIT_USAGE
 from tests.support.verify_command import run_verify
 
 SETUP = """
-import os, signal, torch, hpctrain
+import decimal, os, signal, torch, hpctrain
 from torch.utils.data import DataLoader, DistributedSampler
 
 torch.distributed.init_process_group("gloo")
@@ -50,7 +50,7 @@ FOLDS = """
 for fold in range(3):
     model, optimizer, loader, track = build(out=f"fold{fold}{os.environ.get('STAMP', '')}")
     for epoch in track.epochs(2):
-        score = train_epoch()
+        score = decimal.Decimal(train_epoch())  # no checkpoint holds it
         reach(f"IN_{fold}")
     if "REPAIRED" not in os.environ:
         print(score)

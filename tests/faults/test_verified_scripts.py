@@ -125,11 +125,12 @@ def test_an_unsupported_script_does_not_pass(tmp_path):
 def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
     script = tmp_path / "train.py"
     text = (ROOT / "tests/verify/tracked.py").read_text()
-    script.write_text(text.replace("sys.argv[1:]", '["long", "average", "worker"]'))
+    text = text.replace("sys.argv[1:]", '["long", "average", "worker"]')
+    script.write_text(text.replace("average", "cache"))  # hpctrain saves no cache by itself
     result = run_verify(script, tmp_path)
     last = result["findings"][-1]
     assert (result["exit_code"], last["check"]) == (65, "resume"), last
-    assert "add average=average to track" in last["fix"]
+    assert "add cache=cache to track" in last["fix"]
     assert "followed" not in [item["check"] for item in result["findings"]]
     assert [*tmp_path.iterdir()] == [script]
 
@@ -137,14 +138,14 @@ def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
 def test_a_script_without_a_process_group_is_rehearsed_on_one_rank(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(
-        "import torch, hpctrain\n"
+        "import time, torch, hpctrain\n"
         "torch.manual_seed(0)\n"
         "model, scale = torch.nn.Linear(2, 1), 1.0\n"
         "optimizer = torch.optim.SGD(model.parameters(), lr=0.1)\n"
         "loader = torch.utils.data.DataLoader(torch.randn(20, 2), 2)\n"
         "for epoch in hpctrain.track(model, optimizer, loader=loader).epochs(3):\n"
         "    for batch in loader:\n"
-        "        scale *= 0.9\n"
+        "        scale *= 0.9 + 0 * time.time()\n"  # a clock reading is not restored
         "        optimizer.zero_grad()\n"
         "        (scale * model(batch).square().mean()).backward()\n"
         "        optimizer.step()\n"

@@ -10,6 +10,7 @@ import json
 import os
 import signal
 import sys
+from collections import UserDict
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
@@ -203,9 +204,9 @@ def main():
         with simulated_gpu(library, net) if name.endswith("gpu") else nullcontext():
             saved = globals()[f"with_{library}"](net, out, case)
         SEEN.update(model=as_lists(net.state_dict()), saved=[as_lists(state) for state in saved])
-        Path(f"{out}.{os.environ['RANK']}.json").write_text(json.dumps(SEEN))
+        Path(f"{out}.{os.environ['RANK']}.json").write_text(json.dumps(SEEN.data))
 
 
-SEEN = {}
+SEEN = UserDict()  # a resume would restore a plain dictionary
 if __name__ == "__main__":
     main()

@@ -373,8 +373,8 @@ def test_unsavable_objects_and_invalid_arguments_of_track_are_refused(tmp_path):
     with pytest.raises(RankError, match=r"count: no state_dict") as caught:
         run_threads(1, lambda comm: rank_program(comm, count=3))
     assert isinstance(caught.value.__cause__, UsageError)
-    with pytest.raises(RankError, match=r"best.state_dict\(\)\['path'\] is a pathlib"):
-        run_threads(1, lambda comm: never_begins(comm, best=Average(path=tmp_path)))
+    with pytest.raises(RankError, match=r"best.state_dict\(\)\['lock'\] is a builtins"):
+        run_threads(1, lambda comm: never_begins(comm, best=Average(lock=object())))
     for wrong in (
         {"every": 0},
         {"every": "soon"},

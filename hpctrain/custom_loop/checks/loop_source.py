@@ -10,14 +10,11 @@ import inspect
 import linecache
 import re
 import sys
-import sysconfig
 import traceback
-from collections.abc import Sequence
 from functools import lru_cache
-from pathlib import Path
 from types import FrameType
-from typing import Any
 
+from hpctrain.custom_loop.variables.scopes import is_library
 from hpctrain.transport.failure_detection.thread_stacks import read_variables
 
 Loop = ast.For | ast.While
@@ -27,12 +24,7 @@ _NESTED_BLOCKS = (ast.stmt, ast.excepthandler, ast.match_case, ast.Lambda)
 
 def is_library_frame(frame: FrameType) -> bool:
     """Return True if a stack frame runs hpctrain, the standard library or an installed package."""
-    file = Path(frame.f_code.co_filename)
-    return (
-        str(frame.f_globals.get("__name__")).startswith("hpctrain.")
-        or not {"site-packages", "dist-packages"}.isdisjoint(file.parts)
-        or file.is_relative_to(sysconfig.get_path("stdlib"))
-    )
+    return is_library(str(frame.f_globals.get("__name__")), frame.f_code.co_filename)
 
 
 def parse_frame_source(frame: FrameType) -> ast.Module:
@@ -62,52 +54,6 @@ def look_up_variable(node: ast.expr, frame: FrameType, default: object) -> objec
     return default
 
 
-def find_carried_variables(loop: Loop, methods: Sequence[ast.FunctionDef] = ()) -> list[str]:
-    """Return the variables that a loop reads before it assigns them in the same iteration.
-
-    The attributes of `self` are also followed through `methods`, which the loop calls.
-    """
-    read_by_header, loop_variables = read_and_assigned_names(loop)
-    flow = _ReadBeforeWriteAnalysis()
-    if isinstance(loop, ast.While):
-        flow.read_before_assignment |= read_by_header - loop_variables
-    defined = flow.analyze_statements(loop.body, loop_variables)
-    # The items and attributes of an object that the loop creates are new in each iteration.
-    new_prefixes: tuple[str, ...] = ()
-    for name in flow.assigned | loop_variables:
-        new_prefixes += (f"{name}.", f"{name}[")
-    carried = flow.read_before_assignment & flow.assigned
-    updated: set[str] = set()
-    reset: set[str] = set()  # one method may clear the sum that another one adds to
-    for method in methods:
-        inner = _ReadBeforeWriteAnalysis()
-        reset |= inner.analyze_statements(method.body, defined) - inner.read_before_assignment
-        updated |= inner.read_before_assignment & inner.assigned
-    carried.update(name for name in updated - reset if name.startswith("self."))
-    return sorted(name for name in carried if not name.startswith(new_prefixes))
-
-
-def find_carried_shuffles(loop: Loop) -> list[ast.expr]:
-    """Return the variables that a loop passes to an in-place `shuffle`, and never assigns."""
-    assigned: set[str] = set()
-    shuffled = []
-    for node in ast.walk(loop):
-        match node:
-            case ast.Expr(
-                ast.Call(ast.Name("shuffle") | ast.Attribute(attr="shuffle"), [argument])
-            ):
-                shuffled.append(argument)
-            case ast.stmt():
-                _, targets = read_and_assigned_names(node)
-                assigned |= targets
-    carried = []
-    for argument in shuffled:
-        read, _ = read_and_assigned_names(argument)
-        if read and read.isdisjoint(assigned):
-            carried.append(argument)
-    return carried
-
-
 def is_assigned_on_demand(name: str) -> bool:
     """Return True if the running script has `if name is None: name = ...`, and never resets it.
 
@@ -123,42 +69,6 @@ def is_assigned_on_demand(name: str) -> bool:
             loops = (node for node in ast.walk(tree) if isinstance(node, Loop))
             return not any(reset.search(ast.unparse(loop)) for loop in loops)
     return False
-
-
-class _ReadBeforeWriteAnalysis:
-    """Static analysis that finds the variables which a loop body reads before assigning them.
-
-    It assumes that inner loops run at least once.
-    """
-
-    def __init__(self) -> None:
-        self.read_before_assignment: set[str] = set()
-        self.assigned: set[str] = set()
-
-    def analyze_statements(self, body: list[Any], defined: set[str]) -> set[str]:
-        """Record which variables a list of AST statements reads before assigning them.
-
-        Returns the variables that are certainly assigned after these statements.
-
-        Args:
-            body: The statements of the block.
-            defined: The variables that are certainly assigned in this step before the block.
-        """
-        for statement in body:
-            if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
-                continue
-            read, assigned = read_and_assigned_names(statement)
-            self.read_before_assignment |= read - defined
-            self.assigned |= assigned
-            defined = defined | assigned
-            if isinstance(statement, ast.If):
-                in_body = self.analyze_statements(statement.body, defined)
-                # A variable is certainly assigned only if both branches assign it.
-                defined = in_body & self.analyze_statements(statement.orelse, defined)
-                continue
-            for inner in ("body", "handlers", "orelse", "finalbody", "cases"):
-                defined = self.analyze_statements(getattr(statement, inner, []), defined)
-        return defined
 
 
 def read_and_assigned_names(node: ast.AST) -> tuple[set[str], set[str]]:

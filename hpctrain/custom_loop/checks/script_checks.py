@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
+from types import FrameType
 
 from torch.optim import Optimizer
 
-from hpctrain.custom_loop.checks.carried_numbers import CarriedNumbersCheck
 from hpctrain.custom_loop.checks.late_creation_check import (
     ReplacedOptimizerCheck,
     refuse_late_creation,
@@ -14,7 +14,11 @@ from hpctrain.custom_loop.checks.late_creation_check import (
 from hpctrain.custom_loop.checks.non_resumable_loop_check import NonResumableLoopChecker
 from hpctrain.custom_loop.checks.restarted_data import RestartedDataCheck
 from hpctrain.custom_loop.checks.stream_state_check import warn_of_unsaved_stream_state
-from hpctrain.custom_loop.checks.unresumable_state_check import refuse_additions
+from hpctrain.custom_loop.checks.unresumable_state_check import (
+    find_counting_generators,
+    refuse_additions,
+    refuse_started_generators,
+)
 from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecker
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.phases import Phase
@@ -35,9 +39,8 @@ class ScriptChecks(LoopListener):
         self.untracked = UnsavedStateChecker(state.found, manager.warnings)
         manager.exit_stack.callback(state.found.close)
         manager.exit_stack.callback(self.untracked.close)
+        self._generators: dict[str, FrameType] = {}
         self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
-        held = [*state.objects.values(), *state.optimizers]
-        self._carried = CarriedNumbersCheck(held, state.loaders.values(), self._warn)
         self._replaced = ReplacedOptimizerCheck(manager)
         self._may_refuse_loops = is_new_run and not manager.warnings.is_ignored("data")
         self._loop_sources: dict[str, NonResumableLoopChecker] = {}
@@ -50,17 +53,16 @@ class ScriptChecks(LoopListener):
     def on_outer_loop(self, indices: range, *, counts_steps: bool) -> None:
         if self._may_refuse and not self._position.step:
             refuse_late_creation(indices)
+            if counts_steps and not self._state.loaders:
+                self._generators = find_counting_generators() or {}
         self.untracked.watch_new_objects()
         self._state.found.note_schedules()
         if self._checkpoints.phase is not Phase.TRAINING:
             self._state.found.restore_before_loop()
-        self._carried.begin_loop(counts_steps=counts_steps)
 
     def on_batch(self, loader: object) -> None:
         if self._restarted.is_active:
             self._restarted.on_batch(loader)
-        if loader in self._carried.due:
-            self._carried.check(loader, in_resumable_loop=self._position.loops.depth > 0)
 
     def on_first_update(self) -> None:
         self._replaced.end_resume()
@@ -71,7 +73,9 @@ class ScriptChecks(LoopListener):
             n_steps = max([*lengths, *self._position.loops.step_ends.values()], default=0)
             for name, source in self._loop_sources.items():
                 source.refuse_certain_faults(name, n_steps)
+        generators, self._generators = self._generators, {}
         if self._may_refuse:
+            refuse_started_generators(generators)
             refuse_additions(self._state, self._checkpoints.setup.list_added_parameters())
         self.untracked.warn_of_lost_state()
         self._state.found.note_schedules()

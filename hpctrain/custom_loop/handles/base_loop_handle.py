@@ -457,8 +457,7 @@ class LoopHandle:
 
         If you did not pass a data loader to `track`, loop over `steps(count)` instead of
         `range(count)`. hpctrain can then write a checkpoint or stop training between two iterations
-        of your loop. Fetch each batch in the iteration that uses it. If you prefetch a batch for a
-        later iteration, that batch is lost when the run resumes.
+        of your loop.
 
         Args:
             *bounds: `count`, or `start` and `count`. A resumed run ignores `start`.
@@ -468,12 +467,7 @@ class LoopHandle:
         manager = self._context.resume_manager
         if manager is None:
             return iter(range(start, end))
-        from hpctrain.custom_loop.checks.prefetched_batch_warning import warn_on_prefetched_batches
-
-        numbers = manager.resumable_range(start, end, stops=True)
-        if self.rank != 0:  # only rank 0 warns
-            return numbers
-        return warn_on_prefetched_batches(numbers, sys._getframe(1), manager.warnings.warn)
+        return manager.resumable_range(start, end, stops=True)
 
     def join(self) -> None:
         """Write the final checkpoint and make the model identical on all ranks. Collective.

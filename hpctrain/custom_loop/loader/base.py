@@ -58,6 +58,8 @@ class PositionTrackingLoader(ABC):
         """Passes that were completed before the resume; they now yield nothing."""
         self.on_passes_skipped: Callable[[], None] | None = None
         """Called during the last pass that a resume skips."""
+        self.before_pass: Callable[[bool], None] | None = None
+        """Called before each pass, also a skipped one; with True if only a peek has preceded it."""
         self.after_pass: Callable[[], None] | None = None
         """Called when the script goes on after a pass, or after the last one that is skipped."""
         self.is_finished = False
@@ -75,6 +77,8 @@ class PositionTrackingLoader(ABC):
         """True if the loop still needs its last batch, which is then repeated after a resume."""
         self.num_prefetched = 0
         """Batches that a framework has fetched but not trained on whenever it requests another."""
+        self.is_read_one_step_ahead = False
+        """True if a loop over `steps` fetches each batch in the step before it."""
         self.lookahead = Lookahead()
         """Measures how many batches the script's own wrapper around the loader prefetches."""
         self.loop_thread = threading.get_ident()
@@ -197,6 +201,14 @@ class PositionTrackingLoader(ABC):
         if not self._is_resuming:
             self._endless = self.is_iterating  # an open iterator outlives the loop's iterations
 
+    def note_batch_ahead(self) -> None:
+        """Check if the script has fetched one batch before its loop over `steps`.
+
+        A resumed script does so again, so checkpoints must then count the last batch as unread.
+        """
+        has_fetched_one = self.is_iterating and self.batch == self._resumed_batch + 1
+        self.is_read_one_step_ahead = has_fetched_one and not self.lookahead.depth
+
     def skip_passes(self, count: int) -> None:
         """Make the next passes yield nothing, because an earlier job has completed them."""
         self._passes_to_skip = count
@@ -264,6 +276,7 @@ class PositionTrackingLoader(ABC):
             return
         if self._passes_to_skip:
             skipped_pass = self.num_passes - self._passes_to_skip
+            self._announce_pass_start(skipped_pass)
             # Starts and stops alternate, so an odd position lies inside a range.
             was_peek = bisect(self._peek_ranges, skipped_pass) % 2 == 1
             self._passes_to_skip -= 1
@@ -278,7 +291,10 @@ class PositionTrackingLoader(ABC):
                 if not self._passes_to_skip:
                     self._announce_pass_end()
             return
+        if self._consumed and not self._is_resuming:  # the script has dropped that iterator
+            self.is_read_one_step_ahead = False
         self.end_epoch_early()
+        self._announce_pass_start(self.num_passes)
         if self._is_resuming:
             self._epochs.resume_interrupted_epoch(endless=self._endless)
         else:
@@ -294,6 +310,10 @@ class PositionTrackingLoader(ABC):
                 if self._consumed:  # the loop has left the pass
                     self.lookahead.pause()
                 self._announce_pass_end()
+
+    def _announce_pass_start(self, number: int) -> None:
+        if self.before_pass and threading.get_ident() == self.loop_thread:
+            self.before_pass(number == 1 and self._peek_ranges[:1] == [0])
 
     def _announce_pass_end(self) -> None:
         # Python may close an abandoned iterator in any thread, or while it shuts down.
@@ -409,7 +429,7 @@ class PositionTrackingLoader(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the data loader's position (epoch and batch) for a checkpoint."""
-        held = self.num_prefetched + self.lookahead.num_held
+        held = self.num_prefetched + self.lookahead.num_held + self.is_read_one_step_ahead
         in_use = 1 if self._batch_in_use else 0
         untrained = (in_use + held) * self._batches_per_step
         is_inside_pass = self.is_iterating or self._is_resuming

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from typing import cast
 
@@ -130,6 +130,7 @@ class LoopCheckpoints:
         large = {*state.modules, *state.adapters} - state.loaders.keys()
         self._restored = manager.load_checkpoint(template, lazy=large, kept=kept)
         self._record = record = cast("LoopRecord", stored["loop"].counters)
+        state.variables.has_other_ranks = checkpoint.size != self._comm.size
         self._phase = Phase.REPLAY_TO_BATCH
         if record.get("after_loop"):
             self._phase = Phase.REPLAY_TO_LOOP_END
@@ -159,8 +160,26 @@ class LoopCheckpoints:
         self.enumerate_counts.hide_builtin()
         patches.callback(replay.untracked_loaders.close)
         for name, loader in self._state.loaders.items():
-            loader.after_pass = partial(replay.visit, f"after_pass.{name}")
+            loader.after_pass = partial(self._end_pass, name)
             patches.callback(setattr, loader, "after_pass", None)
+            loader.before_pass = self._begin_pass
+            patches.callback(setattr, loader, "before_pass", None)
+        patches.callback(self._state.variables.close)
+
+    def update_variables(self, update: Callable[[], None]) -> None:
+        """Call a method of the script's variables, which may restore them. Collective."""
+        restores = self._phase is not Phase.TRAINING or self._state.variables.is_resuming
+        with self.offsets.watch_restore() if restores else nullcontext():
+            update()
+
+    def _begin_pass(self, follows_peek: bool) -> None:
+        loops = self._position.loops
+        if not loops.depth:
+            self._state.variables.begin_pass(loops.next_loop, follows_peek=follows_peek)
+
+    def _end_pass(self, name: str) -> None:
+        self.random_replay.visit(f"after_pass.{name}")
+        self._state.variables.end_pass()
 
     def return_to_script(self) -> None:
         """Give the code after `track` the random numbers of the run's first job. Local."""

@@ -261,6 +261,12 @@ class ResumeManager:
             loader.loop_thread = threading.get_ident()
         if stops:
             self.checkpoints.declare_steps(start, end)
+        if not self.position.loops.depth:  # before `_begin_loop` may end the replay
+            begin = partial(self.state.variables.begin_loop, self.position.loops.next_loop)
+            self.checkpoints.update_variables(begin)
+        if stops and not self.position.loops.has_begun:
+            for loader in self.loaders.values():
+                loader.note_batch_ahead()
         self._begin_loop(start, end, "step" if stops else "epoch")
         if not self.position.loops.depth:
             self._last_step = None
@@ -275,6 +281,9 @@ class ResumeManager:
         mark = f"iteration.{loops.depth}"
         needs_mark = True
         has_inner_loop = False
+        variables = self.state.variables
+        is_outermost = not loops.depth
+        has_run = False
         for index in loops.resumable_range(start, end):
             if stops and loops.depth == 1:
                 self._done = index
@@ -284,6 +293,9 @@ class ResumeManager:
                 self.on_batch_boundary()
             if needs_mark:
                 replay.visit(mark)
+                if is_outermost and (has_inner_loop or not is_boundary or not has_run):
+                    variables.begin_epoch()
+            has_run = True
             n_boundaries = self._stops.n_polls
             try:
                 yield index
@@ -291,6 +303,8 @@ class ResumeManager:
                 self._has_left_loop = True
                 if not sys.is_finalizing():
                     replay.visit_loop_end(loop)
+                    if is_outermost:
+                        variables.end_loop(has_run=True)
                 raise
             finally:
                 replay.discard(mark)
@@ -304,6 +318,7 @@ class ResumeManager:
                 self._record_epoch_end(idle=has_read_no_batch)
         replay.visit_loop_end(loop)
         if not self.position.loops.depth:
+            variables.end_loop(has_run=has_run)
             self._end_outer_loop()
 
     def _begin_loop(self, start: int, end: int, unit: str) -> None:
@@ -402,6 +417,10 @@ class ResumeManager:
         self.checkpoints.random_replay.untracked_loaders.release()
         # The script may have changed its objects since `track`, so the first batch restores again.
         self._reach(Place.BATCH)
+        variables = self.state.variables
+        variables.is_at_loader = loader is not None
+        if variables.awaits_batch:
+            self.checkpoints.update_variables(variables.on_batch)
         self._rng.reseed_rnn_dropout()
         step = self.position.step
         self.listener.on_batch(loader)
@@ -424,6 +443,8 @@ class ResumeManager:
         # epochs are about to be abandoned.
         has_next_batch = loader is None or not loader.is_exhausted
         begins_step = loader is None or (has_next_batch and self.position.is_lead(loader))
+        if loader is not None and loader.is_read_one_step_ahead:
+            begins_step = False  # this step has trained already
         if begins_step:
             for tracked in self.loaders.values():
                 tracked.lookahead.count_step()
@@ -490,8 +511,8 @@ class ResumeManager:
             if loops.has_begun and self._run_manager.resume_checkpoint:
                 self._print_on_rank_zero(
                     "a loop was skipped, because an earlier job has finished it. If the code after "
-                    "it needs its results, compute them after the loop, or keep them in a "
-                    "dictionary: track(..., results=results)"
+                    "it needs a result that is not made of numbers, text and tensors, compute it "
+                    "after the loop"
                 )
             return False
         script_completion.remove_markers()

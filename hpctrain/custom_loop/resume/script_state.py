@@ -25,6 +25,7 @@ from hpctrain.custom_loop.resume.found_state import FOUND, FoundState
 from hpctrain.custom_loop.resume.generators import find_generators
 from hpctrain.custom_loop.resume.optimizer_state import OptimizerCheckpointer
 from hpctrain.custom_loop.resume.schedule_rescaling import ScheduleRescaler
+from hpctrain.custom_loop.resume.script_variables import VARIABLES, ScriptVariables
 from hpctrain.custom_loop.resume.state_adapters import ModuleCheckpointer, StateDictCheckpointer
 from hpctrain.custom_loop.resume.state_fingerprint import fingerprint_states
 from hpctrain.data.generators import RNG_TYPES, is_rng
@@ -116,6 +117,7 @@ class ScriptCheckpointState:
         self.rescaler = ScheduleRescaler(comm, self.objects, self.loaders, warnings)
         self.found = FoundState(self)
         """Saves the schedulers, scalers and similar objects that the script has not given."""
+        self.variables = ScriptVariables(self, self.found.untracked, warnings.warn)
         for wrapper, order in zip(self.ddp_wrappers, self.bucket_orders, strict=True):
             states = ddp_state.comm_hook_states(wrapper)
             # A hook keeps its state by bucket, so it is of use only with the same buckets.
@@ -161,8 +163,11 @@ class ScriptCheckpointState:
         """Return the helper that saves and restores an optimizer, a module or another object."""
         if hasattr(value, "param_groups"):
             return OptimizerCheckpointer(name, value, sharded, self.gpu, self.named_parameters)
-        adapter = ModuleCheckpointer if isinstance(value, nn.Module) else StateDictCheckpointer
-        return adapter(name, value, sharded, self.gpu)
+        kind = ModuleCheckpointer if isinstance(value, nn.Module) else StateDictCheckpointer
+        adapter = kind(name, value, sharded, self.gpu)
+        if isinstance(value, (state_adapters.DictAsStateful, state_adapters.AttributesAsStateful)):
+            adapter.models = [*self.modules.values(), *self.ddp_wrappers]
+        return adapter
 
     def comm_hook_states(self) -> list[Any]:
         """Return the states of the communication hooks of the script's DDP wrappers. Local."""
@@ -201,7 +206,8 @@ class ScriptCheckpointState:
         for name, part in parts.items():
             if reason := part.counters.get(UNSAVED_KEY):
                 self._warnings.warn("state", f"{name} is not saved completely: {reason}")
-        return self._with_replicas(parts) | {FOUND: self.found.state()}
+        found = self.found.state()  # first, since the variables leave out what it has found
+        return self._with_replicas(parts) | {FOUND: found, VARIABLES: self.variables.state()}
 
     def _trained_names(self) -> set[str]:
         """Return the names of the models, the optimizers, and other modules that these train."""
@@ -247,7 +253,7 @@ class ScriptCheckpointState:
             or isinstance(adapter.obj, ResumableLoader)
             or any(self._comm.allgather_json(adapter.obj.has_random_states))
         }
-        expectations[FOUND] = RankConsistencySpec()
+        expectations[FOUND] = expectations[VARIABLES] = RankConsistencySpec()
         for number, model in enumerate(self.models):
             equal: list[str] = []
             if model.is_attached:
@@ -273,7 +279,7 @@ class ScriptCheckpointState:
         Raises:
             ConfigError: The checkpoint holds an object that the script no longer gives.
         """
-        missing = current.keys() - stored.keys() - {FOUND}
+        missing = current.keys() - stored.keys() - {FOUND, VARIABLES}
         surplus = stored.keys() - current.keys()
         may_be_added = self.objects.keys() - self.loaders.keys()
         if surplus or missing - may_be_added:
@@ -328,6 +334,12 @@ class ScriptCheckpointState:
             if name in parts and name not in optimizers and not is_restored_loader:
                 with _wrap_restore_errors(checkpoint, name):
                     adapter.load_state(parts[name])
+                if at_batch and adapter.unrestored:
+                    self._warnings.warn(
+                        "state",
+                        f"{name} held a {adapter.unrestored[0]}, which a resume cannot create. "
+                        "Create it before track is called",
+                    )
         if at_batch:
             for loader in self.loaders.values():
                 loader.collate_state.restore()
@@ -342,6 +354,8 @@ class ScriptCheckpointState:
         if not is_as_restored:
             self._restore_optimizers(checkpoint, parts, at_batch=at_batch)
         self.found.restore(parts.get(FOUND, State()), at_batch=at_batch)
+        if not at_batch:
+            self.variables.load_state(parts.get(VARIABLES, State()))
         if not at_batch and not self._lacks_param_groups(parts):
             self._restored_fingerprint = self._fingerprint()
 

@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from hpctrain.custom_loop.core.collectives import load_received_state_dict
+from hpctrain.errors import UsageError
 from hpctrain.migrations.scripts import is_packed_module
 from hpctrain.params import state_serialization, stateful_objects
 from hpctrain.params.dtensor import dtensor_like, is_dtensor, shard_for_checkpoint
@@ -75,16 +76,26 @@ class StateDictCheckpointer:
         """True if a restore may overwrite the tensors that the object currently holds."""
         self._n_initial_objects: int | None = None
         """The number of nested objects in its state when `track` was called."""
+        self.models: Sequence[nn.Module] = ()
+        """The script's models, of which the object may come to hold copies."""
+        self.unrestored: list[str] = []
+        """The class names of the nested objects that the last restore could not create."""
 
     def state(self) -> State:
         """Serialize the object's `state_dict()` into a JSON string and a list of tensors."""
         label = f"{self.name}.state_dict()"
-        text, tensors = serialize(self.state_dict(), label, keep_dtensors=True, objects=True)
+        # Only `track` refuses a value. One that appears later must not cost a checkpoint.
+        skipped: list[UsageError] | None = None if self._n_initial_objects is None else []
+        text, tensors = serialize(
+            self.state_dict(), label, keep_dtensors=True, objects=True, skipped=skipped
+        )
         placed = [shard_for_checkpoint(t) if is_dtensor(t) else Placed(t) for t in tensors]
         state = State({str(index): entry for index, entry in enumerate(placed)}, {CONTENT: text})
         if on_gpu := [str(index) for index, tensor in enumerate(tensors) if tensor.is_cuda]:
             state.counters["on_gpu"] = " ".join(on_gpu)
-        objects = state_serialization.count_serialized_objects(text)
+        copyable = {type(part).__name__ for model in self.models for part in model.modules()}
+        names = state_serialization.list_serialized_objects(text)
+        objects = sum(name not in copyable for name in names)
         if self._n_initial_objects is None:
             self._n_initial_objects = objects
         if objects > self._n_initial_objects:
@@ -92,6 +103,8 @@ class StateDictCheckpointer:
                 "it holds an object that did not exist when track was called, and a resume cannot "
                 "create it. Create it before, or keep its state_dict() in its place"
             )
+        if skipped:
+            state.counters[UNSAVED_KEY] = str(skipped[0])
         return state
 
     def state_dict(self) -> Any:
@@ -115,7 +128,7 @@ class StateDictCheckpointer:
         """Restore the object from a checkpoint, moving one tensor at a time to its device."""
         current = self.state_dict()
         text = str(state.counters[CONTENT])
-        _, live = serialize(current, self.name, objects=True)
+        _, live = serialize(current, self.name, objects=True, skipped=[])
         count = sum(name.isdigit() for name in state.tensors)
         shapes = serialized_dtensor_shapes(text)
         on_gpu = str(state.counters.get("on_gpu", "")).split()
@@ -133,7 +146,21 @@ class StateDictCheckpointer:
             target = old if self._restore_in_place else None
             tensor = _copy_checkpoint_tensor(stored, device, target)
             tensors.append(tensor if sharded is None else dtensor_like(sharded, tensor))
-        self.load_state_dict(deserialize(text, tensors, current))
+        self.unrestored = []
+        create = self._copy_model if self.models else None
+        self.load_state_dict(deserialize(text, tensors, current, create))
+
+    def _copy_model(self, name: str, state: Any) -> nn.Module | None:
+        """Return a copy of the model that a saved state belongs to, or None if there is none."""
+
+        def fits(module: nn.Module) -> bool:
+            return type(module).__name__ == name and _shapes(module.state_dict()) == _shapes(state)
+
+        try:
+            return stateful_objects.copy_model(self.models, fits)
+        except ValueError:
+            self.unrestored.append(name)
+            return None
 
 
 class ModuleCheckpointer(StateDictCheckpointer):
@@ -153,6 +180,10 @@ class ModuleCheckpointer(StateDictCheckpointer):
             super().load_state(state)
         else:
             load_module_state(self.obj, state)
+
+
+def _shapes(state: dict[str, Any]) -> dict[str, object]:
+    return {key: getattr(value, "shape", None) for key, value in state.items()}
 
 
 def _copy_checkpoint_tensor(stored: Placed, device: Any, old: Tensor | None) -> Tensor:

@@ -111,7 +111,7 @@ class UntrackedObjects:
     def update(self, *, always: bool = False) -> None:
         """Renew `held` if there are new objects, or with `always` if there are any."""
         if new := self._finder.find_new():
-            tracked = self._tracked_objects()
+            tracked = self.list_tracked_objects()
             untracked = [obj for obj in new if id(obj) not in tracked]
             self.instances.update(dict.fromkeys(untracked))
             self._has_new |= bool(untracked)
@@ -134,7 +134,7 @@ class UntrackedObjects:
         Args:
             also: The names of tracked objects that count as untracked.
         """
-        tracked = self._tracked_objects(without=also)
+        tracked = self.list_tracked_objects(without=also)
         reached = find_in_variables(tuple(_CATEGORIES))
         for obj, _ in reached:
             if isinstance(obj, LRScheduler):  # a SequentialLR saves its members
@@ -193,7 +193,7 @@ class UntrackedObjects:
         groups = getattr(optimizer, "param_groups", ())
         owners = [*self._state.optimizers, *self._state.objects.values(), *further]
         known = {id(group) for owner in owners for group in getattr(owner, "param_groups", ())}
-        return not known.isdisjoint(map(id, groups)) or id(optimizer) in self._tracked_objects()
+        return not known.isdisjoint(map(id, groups)) or id(optimizer) in self.list_tracked_objects()
 
     def is_optimizer_saved(self, optimizer: Optimizer) -> bool:
         """Return True if tracked objects, such as a wrapper, hold all of an optimizer's state."""
@@ -206,7 +206,7 @@ class UntrackedObjects:
             return False
         if not optimizer.state:  # only its learning rate can be lost
             is_scheduled = torch_compat.has_lr_scheduler(optimizer)
-            return not is_scheduled or id(optimizer) in self._tracked_objects()
+            return not is_scheduled or id(optimizer) in self.list_tracked_objects()
         if optimizer not in self._is_state_saved:
             _, tensors = serialize(list(optimizer.state.values()), "", skipped=[])
             others = [a for a in adapters if not isinstance(a, ModuleCheckpointer)]
@@ -221,11 +221,11 @@ class UntrackedObjects:
 
     def find_hook_states(self, also: Collection[str] = ()) -> list[Found]:
         """Return the untracked states of DDP's hooks. `also` is that of `search`."""
-        tracked = self._tracked_objects(without=also)
+        tracked = self.list_tracked_objects(without=also)
         states = enumerate(self._state.comm_hook_states())
         return [Found(s, "hook", {f"hook {n}"}) for n, s in states if id(s) not in tracked]
 
-    def _tracked_objects(self, without: Collection[str] = ()) -> set[int]:
+    def list_tracked_objects(self, without: Collection[str] = ()) -> set[int]:
         """Return the ids of the tracked objects and of all that are nested in them.
 
         Data sets are not searched.

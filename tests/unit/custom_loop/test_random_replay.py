@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader
 
 import hpctrain
 from hpctrain.custom_loop.resume.random_replay import RandomReplay
-from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.state import State
 from hpctrain.transport.threads import run_threads
 from tests.support.random_sources import SOURCES, RandomSource
@@ -249,21 +248,3 @@ def test_a_shuffle_after_an_untracked_loader_stays_on_another_world_size(tmp_pat
     (expected,) = launch(tmp_path / "whole", 1, loop=loop)
     (first,) = launch(tmp_path / "parts", 1, 5, loop=loop)
     assert launch(tmp_path / "parts", 2, loop=loop) == [expected[len(first) :]] * 2
-
-
-def test_only_an_unsaved_list_shuffled_in_place_across_epochs_gets_a_warning(tmp_path):
-    def script(comm):
-        model = mlp()
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        carried = [0, 1]
-        state = {"saved": [0, 1]}
-        with hpctrain.track(model, optimizer, state=state, out=tmp_path, comm=comm) as track:
-            for _ in track.epochs(2):
-                fresh = [0, 1]
-                random.shuffle(fresh)
-                random.shuffle(carried)
-                random.shuffle(state["saved"])
-
-    run_threads(1, script)
-    ((_, text),) = read_resume_warnings(tmp_path)
-    assert "shuffles carried in place" in text

@@ -288,7 +288,7 @@ def test_the_first_job_warns_of_an_object_that_a_resume_cannot_create(tmp_path):
     class Keeps(Script):
         def begin_epoch(self, epoch):
             if epoch:  # in the first step, the script would be refused
-                self.given["held"]["best"] = mlp()
+                self.given["held"]["best"] = nn.Conv1d(1, 1, 1)  # no copy of the model
 
     run_threads(1, lambda comm: run(Keeps(given={"held": {}}), comm, tmp_path))
     ((_, text),) = read_resume_warnings(tmp_path)

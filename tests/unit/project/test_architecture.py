@@ -70,7 +70,7 @@ SECTIONS = ["data", "exchange", "sync", "batch", "models", "regularize", "optimi
 
 LOOP_LAYERS = [
     *("track", "reconcile", "attach"),
-    *("handles", "ddp", "grad_sync", "checks", "resume", "batch_size", "loader"),
+    *("handles", "ddp", "grad_sync", "checks", "resume", "variables", "batch_size", "loader"),
     *("model", "replicas", "updates", "core"),
 ]
 """The same inside `custom_loop/`: its entry points, and then its subpackages."""

@@ -11,7 +11,6 @@ from tests.support.resuming import Script, assert_exact
 @pytest.mark.parametrize(
     "function",
     [
-        "carried_numbers._find_running_loops",
         "non_resumable_loop_check._find_restarting_counter",
         "untracked_state_check.UnsavedStateChecker._await_averages",
     ],

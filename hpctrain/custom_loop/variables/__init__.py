@@ -1,0 +1,1 @@
+"""Finds and repeats the changes of a script's variables, for `resume/script_variables.py`."""
