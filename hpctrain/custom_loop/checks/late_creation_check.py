@@ -138,7 +138,7 @@ def _describe_late_creation(indices: range) -> str | None:
                 if _is_lost(target, line, loop, script, frame):
                     place = f"line {line.lineno} of {frame.f_code.co_filename}"
                     name = ast.unparse(target)
-                    return f"{place} creates {name} only if {ast.unparse(branch.test)}"
+                    return f"{place} sets {name} only if {ast.unparse(branch.test)}"
     return None
 
 
@@ -153,12 +153,18 @@ def _is_lost(
     kind = _look_up_class(line.value, frame)
     if kind is not None and not issubclass(kind, Optimizer):
         return is_used and _is_only_source(line, script, frame)
-    # A factory shows what it returns only by its variable. One that is given the optimizer may
-    # return the same one, with another learning rate.
-    is_factory = isinstance(line.value, ast.Call) and name not in read_and_assigned_names(line)[0]
-    replaces = isinstance(look_up_variable(target, frame, None), Optimizer)
+    # Only the variable shows that another value is an optimizer. A function that is given the
+    # optimizer may return the same one, with another learning rate.
+    is_other = name not in read_and_assigned_names(line)[0]
+    present = look_up_variable(target, frame, None)
+    assigned = look_up_variable(line.value, frame, line)
+    replaces = (
+        isinstance(present, Optimizer)
+        and assigned is not present
+        and not isinstance(line.value, ast.Constant)
+    )
     is_optimizer = replaces or f"{name}.zero_grad(" in ast.unparse(loop)
-    if not (kind or (is_factory and is_optimizer)) or not (is_used or replaces):
+    if not (kind or (is_other and is_optimizer)) or not (is_used or replaces):
         return False
     # A line after `track` may create the optimizer of the stage that the checkpoint is in.
     calls = (node for node in ast.walk(script) if isinstance(node, ast.Call))

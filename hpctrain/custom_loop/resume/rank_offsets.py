@@ -159,14 +159,15 @@ class RankOffsetCheck:
     @never_raises
     def _read_values(self) -> _Values:
         """Return what could be an offset in the script's variables and in their objects."""
-        # Another number of ranks seeds the tracked generators by rank.
+        # Another number of ranks seeds generators by rank, unless a `state_dict()` hides them.
+        closed = (*_CLOSED, *RNG_TYPES) if self._saved_size == self._comm.size else _CLOSED
         seeded = set(map(id, find_generators(self._objects, None).values()))
         values: _Values = {}
         visited: dict[int, Any] = {}  # holds the objects, so that their ids are not used again
         queue = deque((path, value, 0) for path, value in list_variables())
         while queue and len(visited) + len(values) < _MAX_VALUES:
             path, value, depth = queue.popleft()
-            if id(value) in seeded or id(value) in visited or issubclass(type(value), _CLOSED):
+            if id(value) in visited or issubclass(type(value), closed):
                 continue
             if (summary := _summarize(value)) is not None:
                 values[path] = summary

@@ -13,7 +13,7 @@ from hpctrain.errors import ConfigError
 from hpctrain.transport.threads import RankError
 from tests.support.stoppable_job import launch
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("saves_variables")]
 
 
 class Windows:
@@ -54,14 +54,18 @@ class Draws:
         self.rng.setstate(state["rng"])
 
 
+def train_step(job, step):
+    if step == job.stop_at:
+        job.request_stop()
+    job.loss(torch.ones(1, 4)).backward()
+    job.optimizer.step()
+
+
 def steps(job, **objects):
     with hpctrain.track(job.model, job.optimizer, out=job.out, comm=job.comm, **objects) as track:
         for step in track.steps(8):
-            if step == job.stop_at:
-                job.request_stop()
             yield step
-            job.loss(torch.ones(1, 4)).backward()
-            job.optimizer.step()
+            train_step(job, step)
 
 
 def windows(job, kind=Windows, **options):
@@ -86,6 +90,41 @@ def set_in_each_epoch(job):
             source["position"] = 4 * job.comm.rank
             job.train(lambda: source.update(position=source["position"] + 4 * job.comm.size))
     return source["position"]
+
+
+class Stream:
+    def __init__(self, position):
+        self.position = position
+
+
+def plain_object(job):
+    source = Stream(4 * job.comm.rank)
+    with hpctrain.track(job.model, job.optimizer, out=job.out, comm=job.comm) as track:
+        for step in track.steps(8):
+            train_step(job, step)
+            source.position += 4 * job.comm.size
+    return source.position
+
+
+def plain_integer(job):
+    with hpctrain.track(job.model, job.optimizer, out=job.out, comm=job.comm) as track:
+        source = 4 * job.comm.rank
+        for step in track.steps(8):
+            train_step(job, step)
+            source += 4 * job.comm.size
+    return source
+
+
+def plain_sums(job):
+    correct, best, tokens = 0, float("inf"), 0
+    rng = random.Random(job.comm.rank)
+    with hpctrain.track(job.model, job.optimizer, out=job.out, comm=job.comm) as track:
+        for step in track.steps(8):
+            train_step(job, step)
+            correct += 1 + job.comm.rank
+            tokens += 4 * job.comm.rank
+            best = min(best, rng.random())
+    return correct, best, tokens
 
 
 def elastic_windows(job):
@@ -117,8 +156,14 @@ def counts_beside_a_loader(job):
     return job.comm.rank
 
 
-OFFSETS = [windows, hidden_generator, files, set_in_each_epoch]
-HARMLESS = [elastic_windows, tracked_generator, sums_and_best_values, counts_beside_a_loader]
+OFFSETS = [windows, hidden_generator, files, set_in_each_epoch, plain_object, plain_integer]
+HARMLESS = [
+    elastic_windows,
+    tracked_generator,
+    sums_and_best_values,
+    counts_beside_a_loader,
+    plain_sums,
+]
 
 
 @pytest.mark.parametrize(
@@ -126,7 +171,7 @@ HARMLESS = [elastic_windows, tracked_generator, sums_and_best_values, counts_bes
 )
 def test_an_offset_refuses_other_ranks_and_keeps_the_checkpoint(script, before, after, tmp_path):
     launch(script, tmp_path, 2, ranks=before)
-    with pytest.raises(RankError, match=r"its own \S*source\..*--spare") as caught:
+    with pytest.raises(RankError, match=r"its own \S*source\b.*--spare") as caught:
         launch(script, tmp_path, ranks=after)
     assert isinstance(caught.value.__cause__, ConfigError)
     assert len({str(result) for _, _, result in launch(script, tmp_path, ranks=before)}) == before
@@ -139,6 +184,13 @@ def test_other_differences_allow_other_ranks(script, tmp_path, monkeypatch, caps
     launch(script, tmp_path, 5, ranks=3)
     assert len({str(result) for _, _, result in launch(script, tmp_path, ranks=2)}) == 2
     assert "--min-nodes" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("script", [plain_object, plain_integer])
+def test_the_first_job_with_min_nodes_names_a_variable(script, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("HPCTRAIN_MIN_NODES", "1")
+    launch(script, tmp_path, 2, ranks=2)
+    assert f"its own {script.__name__}.source" in capsys.readouterr().err
 
 
 def test_the_refusal_can_be_ignored(tmp_path):

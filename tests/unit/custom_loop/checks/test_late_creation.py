@@ -59,7 +59,7 @@ def load(folder, creation, before=""):
     ],
 )
 def test_a_creation_that_a_resume_would_skip_is_refused_before_training(creation, before, tmp_path):
-    with pytest.raises(RankError, match="creates late only if epoch == ") as caught:
+    with pytest.raises(RankError, match="sets late only if epoch == ") as caught:
         launch(load(tmp_path, creation, before), tmp_path / "run", stop_at=1)
     assert isinstance(caught.value.__cause__, UsageError)
 
@@ -99,13 +99,14 @@ SWITCH = "if epoch == 1: job.optimizer = build(job)"
     "creation",
     [
         SWITCH,
+        "second = build(job)\nif epoch == 1: job.optimizer = second",
         "if epoch == 1: job.optimizer = torch.optim.Adam(job.model.parameters())",
         "if epoch == 1: job.optimizer, _ = (lambda: (build(job), 0))()",
         "if epoch == 1: late = build(job)\nif late: late.zero_grad()",
     ],
 )
 def test_an_optimizer_for_a_later_stage_is_refused_before_training(creation, tmp_path):
-    with pytest.raises(RankError, match=r"UsageError.*creates \S+ only if epoch == 1"):
+    with pytest.raises(RankError, match=r"UsageError.*sets \S+ only if epoch == 1"):
         launch(load(tmp_path, creation), tmp_path / "run", stop_at=1)
 
 
