@@ -24,6 +24,7 @@ import re
 import subprocess
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -111,18 +112,19 @@ class ScriptRun:
         """Return a rank's logged update hashes, as one list per launch."""
         return [file.read_text().splitlines() for file in sorted(self.updates.glob(f"*-{rank}"))]
 
-    def saved_tensors(self) -> dict[Path, list[torch.Tensor]]:
-        """Return the tensors of each file that the script itself has saved."""
-        saved = {}
-        for file in self.folder.rglob("*"):
+    def saved_tensors(self) -> dict[str, list[torch.Tensor]]:
+        """Return the tensors of each file that the script has saved, by a pattern of its name."""
+        saved: dict[str, list[torch.Tensor]] = defaultdict(list)
+        for file in sorted(self.folder.rglob("*")):
             name = file.relative_to(self.folder)
             if name.parts[0] in ("run", "cache") or (self.folder / name.parts[0]).is_symlink():
                 continue
+            key = re.sub(r"\d{10,}|(?<=version_)\d+", "*", str(name))  # they differ by launch
             if file.suffix == ".safetensors":
-                saved[name] = list(load_file(file).values())
+                saved[key] += load_file(file).values()
             elif file.suffix in (".pt", ".pth", ".ckpt"):
                 content = torch.load(file, weights_only=False)
-                saved[name] = list(filter(torch.is_tensor, tree_leaves(content)))
+                saved[key] += filter(torch.is_tensor, tree_leaves(content))
         return saved
 
     def printed_results(self) -> set[str]:
@@ -184,7 +186,7 @@ def compare_files(baseline: ScriptRun, other: ScriptRun) -> str:
         if not has_same_length or not all(map(torch.equal, expected[name], found[name])):
             differing.add(name)
     if differing:
-        return f"FILES DIFFER: {', '.join(sorted(map(str, differing)))}"
+        return f"FILES DIFFER: {', '.join(sorted(differing))}"
     return f"{len(expected)} files, equal"
 
 
