@@ -18,7 +18,7 @@ import re
 import sys
 import traceback
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from types import FrameType
 
 from torch.optim import Optimizer
@@ -34,6 +34,7 @@ from hpctrain.custom_loop.checks.loop_source import (
 from hpctrain.custom_loop.core.guard import never_raises
 from hpctrain.custom_loop.resume.resume_manager import ResumeManager
 from hpctrain.custom_loop.resume.variable_search import find_in_variables
+from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.errors import ConfigError, UsageError
 
 _REMEDY = "Create it before the loop, and use it under a condition such as `if epoch >= N:`"
@@ -47,7 +48,7 @@ class ReplacedOptimizerCheck:
     methods are local.
     """
 
-    def __init__(self, manager: ResumeManager) -> None:
+    def __init__(self, manager: ResumeManager, hooks: list[UpdateHooks]) -> None:
         self._checkpoints = manager.checkpoints
         self._stepped = manager.state.found.untracked.optimizers
         self._saved: list[list[str]] = json.loads(self._checkpoints.further_optimizers or "[]")
@@ -55,9 +56,9 @@ class ReplacedOptimizerCheck:
         self._tracked = [obj for obj in objects if isinstance(obj, Optimizer)]
         self._hooks = manager.exit_stack.enter_context(ExitStack())
         if self._saved and not manager.warnings.is_ignored("optimizer"):
-            for optimizer in self._tracked:
-                with suppress(AttributeError):  # a wrapper has no hooks, but its optimizer has
-                    self._hooks.enter_context(optimizer.register_step_pre_hook(self._refuse))
+            for of_model in hooks:
+                unsubscribe = of_model.subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._refuse})
+                self._hooks.callback(unsubscribe)
 
     def end_resume(self) -> None:
         """Stop checking, since a tracked optimizer has stepped."""
@@ -87,8 +88,8 @@ class ReplacedOptimizerCheck:
                     return path
         return None
 
-    def _refuse(self, *_: object) -> None:
-        if name := self._find_fallback():
+    def _refuse(self, step: OptimizerStep) -> None:
+        if self._is_tracked(step.optimizer) and (name := self._find_fallback()):
             raise ConfigError(
                 f"the loop had replaced the optimizer in {name} before the checkpoint, but the "
                 "resumed script has skipped that line, and would train with the earlier one. "

@@ -23,12 +23,13 @@ from hpctrain.custom_loop.checks.untracked_state_check import UnsavedStateChecke
 from hpctrain.custom_loop.resume.loop_listener import LoopListener
 from hpctrain.custom_loop.resume.phases import Phase
 from hpctrain.custom_loop.resume.resume_manager import ResumeManager
+from hpctrain.custom_loop.updates.hooks import UpdateHooks
 
 
 class ScriptChecks(LoopListener):
     """Looks for state that a resume would lose, until the run closes."""
 
-    def __init__(self, manager: ResumeManager, rank: int) -> None:
+    def __init__(self, manager: ResumeManager, hooks: list[UpdateHooks], rank: int) -> None:
         self._state = state = manager.state
         self._position = manager.position
         self._warn = manager.warnings.warn
@@ -41,7 +42,7 @@ class ScriptChecks(LoopListener):
         manager.exit_stack.callback(self.untracked.close)
         self._generators: dict[str, FrameType] = {}
         self._restarted = RestartedDataCheck(manager, is_active=rank == 0)
-        self._replaced = ReplacedOptimizerCheck(manager)
+        self._replaced = ReplacedOptimizerCheck(manager, hooks)
         self._may_refuse_loops = is_new_run and not manager.warnings.is_ignored("data")
         self._loop_sources: dict[str, NonResumableLoopChecker] = {}
         for name, loader in state.loaders.items():

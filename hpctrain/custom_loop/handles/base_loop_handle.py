@@ -322,7 +322,7 @@ class LoopHandle:
             before_end=self._context.equalize_replicas,
             build_measurement=self._plan_measurement(arguments, objects) if arguments else None,
         )
-        manager.listener = ScriptChecks(manager, self.rank)
+        manager.listener = ScriptChecks(manager, [h.model.hooks for h in handles], self.rank)
         self._context.resume_manager = manager
         self._context.completed_run = None
         if self.rank == 0:
