@@ -53,7 +53,10 @@ def run(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.parametrize("name", RUNS)
 def test_a_configured_run_resumes_exactly(name, file, run, capsys):
     expected = EXPECTED["runs"][name]
-    config = load_config(Path(f"{name}.toml") if file == "original" else run / "config.toml")
+    # The release summed this small validation set in one batch. The default batch is now smaller.
+    overrides = ["evaluate.batch=1000"] if name == "lora" else []
+    path = Path(f"{name}.toml") if file == "original" else run / "config.toml"
+    config = load_config(path, overrides)
     options = TrainCommandOptions(out=run, resume="auto")
     has_topk = "topk" in name
     with (
