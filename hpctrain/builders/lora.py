@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,8 @@ from hpctrain.errors import BackendError, ConfigError
 from hpctrain.models import CustomModel
 from hpctrain.models.hugging_face import is_hf_model, list_new_parameters, switch_off_kv_cache
 from hpctrain.models.lora import add_lora, train_in_float32
+from hpctrain.models.lora_config import Lora
+from hpctrain.models.text_models import find_untrained_tokens
 from hpctrain.models.training_modes import switch_hf_models_to_training
 from hpctrain.models.warm_start import load_initial_weights, read_weights_file
 from hpctrain.params.frozen_base import FrozenBase
@@ -29,7 +32,9 @@ _SOURCE_ARGUMENTS = (_PATH, "revision", "subfolder", "variant", "gguf_file", "us
 """The arguments of `from_pretrained` that choose the files."""
 
 
-def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tuple[nn.Module, str]:
+def build_lora_model(
+    run: Run, spec: Spec, run_folder: Path | None = None, answer_tokens: Sequence[int] = ()
+) -> tuple[nn.Module, str]:
     """Load the pretrained model, and wrap it with adapters, in the dtypes of training. Local.
 
     Args:
@@ -37,6 +42,7 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
         spec: The shapes and the task of the data.
         run_folder: The folder of the run whose trained weights the caller will load. Its copy of
             the base is used, unless the copy is gone or [model] names another source.
+        answer_tokens: Tokens that the model must be able to learn, such as the end of an answer.
 
     Returns:
         The model, and a summary of what `model.start` has supplied, or "".
@@ -82,9 +88,8 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     if initial is not None and not starts_adapter:
         summary = load_initial_weights(model, start, initial)
     pretrained = model.state_dict(keep_vars=True)
-    module: nn.Module = add_lora(
-        model, run.lora, config.kind, new_parameters, is_altered=bool(copy)
-    )
+    lora = _with_untrained_tokens(run.lora, model, answer_tokens, new_parameters)
+    module: nn.Module = add_lora(model, lora, config.kind, new_parameters, is_altered=bool(copy))
     if is_bfloat16:
         train_in_float32(module)
     if starts_adapter:
@@ -98,6 +103,24 @@ def build_lora_model(run: Run, spec: Spec, run_folder: Path | None = None) -> tu
     switch_hf_models_to_training(module.eval())  # frozen batch normalization stays in eval mode
     switch_off_kv_cache(module)  # peft bypasses the hooks of the model inside
     return module, summary
+
+
+def _with_untrained_tokens(
+    config: Lora, model: Any, tokens: Sequence[int], new_parameters: list[str]
+) -> Lora:
+    """Let peft train the output rows of untrained tokens, unless [lora] deals with their layers."""
+    head = model.get_output_embeddings() if tokens else None
+    if head is None or "trainable_token_indices" in config.peft_arguments():
+        return config
+    # The embeddings come first, and peft passes their trained rows on to a tied output layer.
+    parameters = model.named_parameters(remove_duplicate=False)
+    layers = [name.removesuffix(".weight") for name, tensor in parameters if tensor is head.weight]
+    named = f"{config.modules_to_save} {config.target_modules} {new_parameters}"
+    if any(layer.rpartition(".")[2] in named for layer in layers):
+        return config
+    if untrained := find_untrained_tokens(head, tokens):
+        return config.model_copy(update={"trainable_token_indices": {layers[0]: untrained}})
+    return config
 
 
 def _describe_base(

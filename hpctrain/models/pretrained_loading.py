@@ -72,7 +72,8 @@ def call_from_pretrained(
             f'the weights of "{name}" do not fit {type(model).__name__}: {key} has the shape '
             f"{tuple(stored)} there, and the model needs {tuple(wanted)}. Check model.kind and "
             "[model.args], such as num_labels. To replace a pretrained head, add "
-            "ignore_mismatched_sizes = true to [model.args]"
+            "ignore_mismatched_sizes = true to [model.args]. To add tokens, keep vocab_size, and "
+            "call resize_token_embeddings in a model function"
         )
     if is_new_run and (part := _describe_random_part(model, report, args)):
         raise ConfigError(

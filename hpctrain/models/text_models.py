@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -12,11 +14,14 @@ from hpctrain.data.text_table.chat import ChatRenderer
 from hpctrain.data.text_table.samples import TextSamples
 from hpctrain.data.text_table.text_format import describe_wrong_class
 from hpctrain.errors import ConfigError
-from hpctrain.models.hugging_face import is_hf_model, unwrap_peft
+from hpctrain.models.hugging_face import find_hf_models, is_hf_model, unwrap_peft
 from hpctrain.models.pretrained import may_be_causal_language_model
 
 _LARGE_TARGETS = 10.0
 """A new head starts near 0, and would not reach targets above this size within a fine-tuning."""
+_ALIKE = 0.1
+"""Rows of an output layer are alike below this fraction of a usual row's distance from the mean."""
+_CHUNK_ROWS = 4096
 
 
 def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bool = False) -> None:
@@ -25,14 +30,24 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bo
     `is_started` is True if `model.start` has been loaded, whose head is not new.
 
     Raises:
-        ConfigError: The model cannot write answers in the way for which the rows were encoded.
+        ConfigError: The model lacks a token, or cannot learn the answers as they were encoded.
     """
     samples = data.train
-    if not isinstance(samples, TextSamples) or not is_hf_model(module):
+    if not isinstance(samples, TextSamples):
         return
-    if hasattr(module, "per_sample_loss"):
+    _check_embeddings(module, samples, data.test)
+    if not is_hf_model(module) or hasattr(module, "per_sample_loss"):
         return
     model = unwrap_peft(module)
+    head = model.get_output_embeddings() if samples.form.answer_tokens else None
+    is_frozen = head is not None and not any(p.requires_grad for p in head.parameters())
+    if is_frozen and (stuck := find_untrained_tokens(head, samples.form.answer_tokens)):
+        name = data.tokenizer.decode(stuck[0]) if data.tokenizer else f"number {stuck[0]:,}"
+        raise ConfigError(
+            f"the answers hold the token {name}, which the model cannot learn to write: its row in "
+            "the output layer is untrained and frozen. Train that layer, as with "
+            'modules_to_save = ["lm_head"] in the settings of peft'
+        )
     job = samples.form.job
     if job == "classification":
         was_classifier = any("Classification" in name for name in model.config.architectures or ())
@@ -51,6 +66,41 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bo
         )
     elif data.tokenizer:  # Rank 0 has it, and saves the model's settings for generation.
         add_stop_tokens(model, data.tokenizer)
+
+
+def _check_embeddings(module: nn.Module, train: TextSamples, test: Any) -> None:
+    """Raise a `ConfigError` if the batches hold a token for which the model has no embedding."""
+    largest = max(train.form.pad_token_id, train.rows.tokens_T.max(), test.rows.tokens_T.max())
+    sizes = []
+    for model in find_hf_models(module):
+        with suppress(NotImplementedError, AttributeError):  # Its inputs may be no tokens.
+            sizes.append(len(model.get_input_embeddings().weight))
+    if sizes and largest >= max(sizes):
+        raise ConfigError(
+            f"the tokenizer gives the token {largest:,}, but the model has only {max(sizes):,}; "
+            "name the model's own tokenizer in data.tokenizer. If you have added tokens, call the "
+            "model's resize_token_embeddings in a model function, or before you save the model"
+        )
+
+
+@torch.no_grad()
+def find_untrained_tokens(head: Any, tokens: Sequence[int]) -> list[int]:
+    """Return the tokens whose row in an output layer is like another row, or like the mean row.
+
+    Pretraining leaves unused tokens so, and `resize_token_embeddings` new ones. No change to the
+    layers below can make such a token the likeliest.
+    """
+    if not isinstance(head, nn.Linear) or not head.weight.is_floating_point():
+        return []
+    known_K = torch.tensor([token for token in tokens if token < len(head.weight)], dtype=torch.int)
+    rows_KD = head.weight[known_K].float()
+    chunks = head.weight.split(_CHUNK_ROWS)  # A float32 copy of all rows may take gigabytes.
+    mean_D = torch.stack([chunk.float().sum(0) for chunk in chunks]).sum(0) / len(head.weight)
+    radius = _ALIKE * torch.cat([(chunk - mean_D).norm(dim=1) for chunk in chunks]).median()
+    n_alike_K = torch.zeros_like(known_K)
+    for chunk in (*chunks, mean_D[None]):
+        n_alike_K += (torch.cdist(rows_KD, chunk.float()) < radius).sum(1)
+    return list(known_K[n_alike_K > 1].tolist())  # Each row is like itself.
 
 
 def add_stop_tokens(model: Any, tokenizer: Any) -> None:

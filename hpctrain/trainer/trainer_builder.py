@@ -431,7 +431,8 @@ def build_model(
     start_summary = ""
     if run.lora:
         run_folder = find_enclosing_run_folder(checkpoint) if checkpoint else None
-        module, start_summary = build_lora_model(run, data.spec, run_folder)
+        answer_tokens = data.fields.get("answer_tokens", ())
+        module, start_summary = build_lora_model(run, data.spec, run_folder, answer_tokens)
     else:
         module = build_module(run.model, data.spec, is_new_run=not checkpoint)
     if not checkpoint:

@@ -101,7 +101,9 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
         # Random values that the model creates but does not save must match those of training.
         GLOBAL_RNGS.seed(run.seed)
         if run.lora:
-            module, _ = build_lora_model(run, data.spec, folder)
+            module, _ = build_lora_model(
+                run, data.spec, folder, data.fields.get("answer_tokens", ())
+            )
         else:
             module = build_module(_without_hub(run, folder), data.spec, is_new_run=False)
         set_class_names(module, data.classes)

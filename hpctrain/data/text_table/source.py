@@ -77,6 +77,8 @@ def load_text_table(
         tokens, facts = kept or tokenize_table(source, files, tokenizer, form)
         if run.tokens and run.may_write and not kept:
             write_tokens(run.tokens, key, tokens, facts)
+        if not stored:
+            form = replace(form, answer_tokens=_list_answer_tokens(tokens, tokenizer, form))
         arrays.update(tokens)
         shapes = {name: (array.shape, array.dtype.str) for name, array in arrays.items()}
         return facts | {"shapes": shapes, "form": asdict(form)}
@@ -132,11 +134,8 @@ def tokenize_table(
         rows = TokenRows.join(parts)
         if not len(rows):
             raise DataError(_describe_missing_targets(key, split, form, any(map(any, is_cut))))
-        if 0 < form.n_embeddings <= rows.tokens_T.max():
-            raise ConfigError(
-                f"the tokenizer gives the token {rows.tokens_T.max():,}, but the model has only "
-                f"{form.n_embeddings:,}; name the model's own tokenizer in data.tokenizer"
-            )
+        if rows.tokens_T.max() >= form.n_embeddings:  # A model function may add embeddings.
+            facts.setdefault("n_outputs", vocabulary_size(tokenizer))
         targets_N = split.targets_N[np.concatenate(has_targets)]
         arrays |= {f"{key} {name}": array for name, array in vars(rows).items()}
         arrays[f"{key} targets_N"] = targets_N
@@ -144,13 +143,21 @@ def tokenize_table(
         n_cut += int(np.concatenate(is_cut).sum())
         n_left_out += len(split.rows_N) - len(rows)
         longest = max(longest, int(rows.lengths_N.max()))
-    facts.setdefault("n_outputs", form.n_embeddings or vocabulary_size(tokenizer))
+    facts.setdefault("n_outputs", form.n_embeddings)
     return arrays, facts | {
         "rows": n_rows,
         "cut": n_cut,
         "left_out": n_left_out,
         "longest": longest,
     }
+
+
+def _list_answer_tokens(arrays: Arrays, tokenizer: Any, form: TextFormat) -> list[int]:
+    """Return the special and added tokens that the model is to write."""
+    if form.job == "classification":
+        return []
+    learned_T = arrays["train tokens_T"][arrays["train marks_T"] == 1]
+    return sorted(tokenizer.added_tokens_decoder.keys() & np.unique(learned_T).tolist())
 
 
 def _refuse_possible_classes(config: TextTable, train: Split) -> None:

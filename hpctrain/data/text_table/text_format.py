@@ -50,6 +50,8 @@ class TextFormat:
     """The size of the model's vocabulary; 0 if it is unknown."""
     model_classes: list[str] = field(default_factory=list)
     """The names of the pretrained head's outputs."""
+    answer_tokens: list[int] = field(default_factory=list)
+    """The special and added tokens in the answers with which the run began."""
 
 
 def prepare_tokenizer(

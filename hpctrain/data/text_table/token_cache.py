@@ -40,7 +40,7 @@ def compute_key(
     settings = (
         __version__,
         config.model_dump(exclude=_OTHER_KEYS),
-        asdict(form),
+        asdict(form) | {"answer_tokens": []},  # They are a result of tokenizing.
         (rules, tokenizer.chat_template, tokenizer.special_tokens_map, tokenizer.truncation_side),
     )
     digest = hashlib.sha256(json.dumps(settings, sort_keys=True, default=str).encode())
