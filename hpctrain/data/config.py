@@ -470,10 +470,10 @@ class NamedColumns(Source):
 
     kind: Literal["table"] = "table"
     """The dataset type."""
-    train: str
-    """Training file; a CSV file may be compressed as .gz, .bz2 or .xz."""
-    test: str = ""
-    """Validation file; by default a part of the training file is held out."""
+    train: str | Annotated[list[str], Field(min_length=1)]
+    """Training file, folder or pattern, or a list of them. CSV and JSONL may be .gz, .bz2, .xz."""
+    test: str | list[str] = ""
+    """Validation rows, as for `train`; by default a part of the training rows is held out."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
     """Fraction of the rows held out for validation (the same for every seed); by default 0.2
     without `test`.
@@ -541,10 +541,10 @@ class TextTable(Source):
 
     kind: Literal["text_table"] = "text_table"
     """The dataset type."""
-    train: str
-    """Training file; a CSV or JSONL file may be compressed as .gz, .bz2 or .xz."""
-    test: str = ""
-    """Validation file; by default a part of the training file is held out."""
+    train: str | Annotated[list[str], Field(min_length=1)]
+    """Training file, folder or pattern, or a list of them. CSV and JSONL may be .gz, .bz2, .xz."""
+    test: str | list[str] = ""
+    """Validation rows, as for `train`; by default a part of the training rows is held out."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)
     """Fraction of the rows held out for validation (the same for every seed); by default 0.2
     without `test`.
@@ -553,14 +553,18 @@ class TextTable(Source):
     """Column of the text, or two columns for a pair of texts."""
     targets: str | list[str] = []
     """Column of the labels or numbers to be predicted, or several columns of numbers."""
-    prompt: str = ""
-    """Column of the prompts."""
+    prompt: str | list[str] = ""
+    """Column of the prompts, or several columns whose filled cells are joined by an empty line."""
     answer: str = ""
     """Column of the answers, on which the loss is computed."""
     messages: str = ""
-    """Column of conversations, each a list of objects with a `role` and a `content`. The loss is
-    computed on the turns of the role "assistant".
+    """Column of conversations, each a list of objects with a `role` and a `content`, or with
+    ShareGPT's `from` and `value`. The loss is computed on the turns of the assistant.
     """
+    system: str = ""
+    """Column of system prompts, for conversations that do not begin with one. It may have gaps."""
+    system_prompt: str = ""
+    """Text of the system prompt, for rows that have no other."""
     max_tokens: int | None = Field(default=None, ge=1)
     """Number of tokens to which longer rows are cut; by default the model's limit."""
     tokenizer: Annotated[str, Field(min_length=1)] | None = None
@@ -579,21 +583,24 @@ class TextTable(Source):
     """Arguments of pandas.read_csv or pandas.read_parquet, such as { encoding = "cp1252" }."""
 
     @property
+    def prompt_columns(self) -> list[str]:
+        """The columns of `prompt`."""
+        return _as_list(self.prompt)
+
+    @property
     def input_columns(self) -> list[str]:
         """The columns that the model needs for a prediction."""
-        if not self.inputs:
-            return [self.prompt or self.messages]
-        return [self.inputs] if isinstance(self.inputs, str) else self.inputs
+        return _as_list(self.system) + _as_list(self.inputs or self.prompt or self.messages)
 
     @property
     def text_columns(self) -> list[str]:
         """The columns that training tokenizes."""
-        return self.input_columns + ([self.answer] if self.answer else [])
+        return self.input_columns + _as_list(self.answer)
 
     @property
     def target_columns(self) -> list[str]:
         """The columns of `targets`."""
-        return [self.targets] if self.targets and isinstance(self.targets, str) else [*self.targets]
+        return _as_list(self.targets)
 
     @model_validator(mode="after")
     def _check_columns(self) -> TextTable:
@@ -605,7 +612,9 @@ class TextTable(Source):
                 "name the columns in inputs and targets, or in prompt and answer, or in messages; "
                 f"got {' and '.join(given) or 'none of these keys'}"
             )
-        if len(self.input_columns) > 2:
+        if self.inputs and (self.system or self.system_prompt):
+            raise ValueError("system and system_prompt apply only to conversations; remove them")
+        if self.inputs and len(self.input_columns) > 2:
             raise ValueError("inputs takes one column, or two for a pair of texts; join the others")
         columns = self.text_columns + self.target_columns
         if len(set(columns)) < len(columns):
@@ -620,6 +629,10 @@ class TextTable(Source):
 
     def _has_class_labels(self) -> bool:
         return bool(self.targets) and self.task != "regression"
+
+
+def _as_list(names: str | list[str]) -> list[str]:
+    return [names] if names and isinstance(names, str) else [*names]
 
 
 class Text(OnDisk):

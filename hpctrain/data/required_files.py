@@ -45,12 +45,12 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
                 f"{root.download_command('cifar10')}"
             ) from error
         raise
-    joins_files = isinstance(source, config.ArrayFiles) or getattr(source, "has_token_ids", False)
+    joins_files = isinstance(source, config.ArrayFiles | _Table)
     for key, path in files.items():
-        if is_pattern(path) and not joins_files:
+        if is_pattern(path) and not (joins_files or getattr(source, "has_token_ids", False)):
             raise DataError(
-                f"data.{key} is the pattern {path}, but only arrays and token ids can come from "
-                "several files. Join the files, or name one of them"
+                f"data.{key} is the pattern {path}, but only tables, arrays and token ids can come "
+                "from several files. Join the files, or name one of them"
             )
     return files
 
@@ -98,8 +98,14 @@ def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
     else:
         return {}
     optional = {key for key in keys if type(source).model_fields[key].default == ""}
-    used = [key for key in keys if getattr(source, key) or key not in optional]
-    return {key: _describe_file(source, key, getattr(source, key)) for key in used}
+    names: dict[str, str] = {}
+    for key in keys:
+        value = getattr(source, key)
+        if isinstance(value, list):
+            names |= {f"{key}[{index}]": name for index, name in enumerate(value)}
+        elif value or key not in optional:
+            names[key] = value
+    return {key: _describe_file(source, key, name) for key, name in names.items()}
 
 
 def _describe_file(source: config.Source, key: str, name: str) -> _RequiredFile:

@@ -9,11 +9,13 @@ from hpctrain.data.config import Libsvm, NamedColumns, Source, TextTable
 from hpctrain.data.file_io import DecompressingReader
 from hpctrain.data.required_files import find_required_files
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_size_checked_chunks
+from hpctrain.data.sources.table_parts import find_tables
 from hpctrain.errors import BackendError, warn_user
 
 PREVIEW_BYTES = 2 * MAX_LINE_BYTES
 """Bytes read from each file. Login nodes are shared, so large files are not read in full."""
 PREVIEW_ROWS = 1000
+PREVIEW_FILES = 8
 
 
 def check_csv_and_libsvm_files(source: Source) -> str:
@@ -29,10 +31,10 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     """
     if not isinstance(source, NamedColumns | TextTable | Libsvm):
         return ""
+    files = find_required_files(source) if isinstance(source, Libsvm) else find_tables(source)[0]
     # Reading also checks the size limits, which is all that is checked of LIBSVM files here.
-    small = [
-        not p.is_dir() and _is_small_text_file(p) for p in find_required_files(source).values()
-    ]
+    is_few = len(files) <= PREVIEW_FILES
+    small = [is_few and not path.is_dir() and _is_small_text_file(path) for path in files.values()]
     if isinstance(source, Libsvm):
         return "the samples in the LIBSVM files; with --ranks 1, they are read"
     if not importlib.util.find_spec("pandas"):  # it may exist only in the job's container
@@ -41,7 +43,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
 
     try:
         if isinstance(source, TextTable):
-            return _check_text_table(source, is_small=all(small))
+            return _check_text_table(source, files, is_small=all(small))
         if all(small):
             for text in parse_table_for_loading(source).metadata["warnings"]:
                 warn_user(f"warning: {text}")
@@ -52,11 +54,10 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     return f"the table's rows after the first {PREVIEW_ROWS:,}; with --ranks 1, all are read"
 
 
-def _check_text_table(source: TextTable, *, is_small: bool) -> str:
+def _check_text_table(source: TextTable, files: dict[str, Path], *, is_small: bool) -> str:
     from hpctrain.data.text_table.rows import CHUNK_ROWS
     from hpctrain.data.text_table.targets import check_rows, split_table
 
-    files = find_required_files(source)
     if is_small:
         split_table(source, files)
         return "the texts' tokens; with --ranks 1, they are tokenized"

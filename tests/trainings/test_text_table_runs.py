@@ -116,6 +116,54 @@ def test_ten_steps_equal_a_plain_loop_on_any_ranks(name, settings):
         torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=0, atol=2e-5)
 
 
+@pytest.mark.parametrize("form", ["alpaca", "sharegpt", "parquet"])
+def test_data_as_people_have_them_train_like_a_plain_loop(form):
+    import pandas
+    import transformers
+
+    pairs = [(f"Say.\n\n{line}" if n % 2 else "Say.", line) for n, line in enumerate(SENTENCES[:8])]
+    if form == "alpaca":
+        rows = [{"i": "Say.", "x": ask[6:], "o": reply} for ask, reply in pairs]
+        Path("a.json").write_text(json.dumps(rows, indent=2))
+        keys = {"train": "a.json", "test": "a.json", "prompt": ["i", "x"], "answer": "o"}
+    elif form == "sharegpt":
+        chats = [[{"from": "human", "value": q}, {"from": "gpt", "value": a}] for q, a in pairs]
+        write_jsonl("1.jsonl", [{"c": chat} for chat in chats[:3]])
+        write_jsonl("2.jsonl", [{"c": chat} for chat in chats[3:]])
+        keys = {"train": ["1.jsonl", "2.jsonl"], "test": "1.jsonl", "messages": "c"}
+    else:
+        for name, part in {"train-0": pairs[:5], "train-1": pairs[5:], "test": ["ab"]}.items():
+            pandas.DataFrame(map(list, part), columns=["line", "reply"]).to_parquet(f"{name}.pq")
+        keys = {"train": "*.pq", "test": "*.pq"}
+    settings = {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0}
+    config = make_config("gpt", args=settings, **keys)
+    train(config | {"optimizer": {"kind": "sgd"}, "lr": {"base": 0.1, "schedule": "constant"}})
+
+    plain = transformers.AutoModelForCausalLM.from_pretrained("gpt", **settings)
+    tokenizer = transformers.AutoTokenizer.from_pretrained("gpt")
+    batch = encode_plainly("gpt", tokenizer, [{"line": q, "reply": a} for q, a in pairs])
+    optimizer = torch.optim.SGD(plain.parameters(), 0.1)
+    for _ in range(6):
+        optimizer.zero_grad()
+        plain(**batch).loss.backward()
+        optimizer.step()
+    trained = type(plain).from_pretrained("run")
+    torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=0, atol=2e-5)
+
+
+def test_a_resume_notices_a_change_of_the_training_split_only(tokenized):
+    Path("d").mkdir()
+    shutil.copy("lines.jsonl", "d/train-1.jsonl")
+    config = make_config("bert", train=["d/*.jsonl", "lines.jsonl"])
+    train(config)
+    shutil.copy("lines.jsonl", "d/test-1.jsonl")
+    train(load_config(Path("run/config.toml"), ["train.steps=7"]))
+    assert len(tokenized) == 1
+    Path("d/train-1.jsonl").write_text(Path("lines.jsonl").read_text().replace("good", "kind"))
+    with pytest.raises(DataMismatchError, match="training tokens"):
+        train(config | {"train": {"steps": 8}})
+
+
 @pytest.mark.parametrize(
     "exchange",
     [{"kind": "dense"}, {"kind": "topk", "dense_below": 32, "density": 0.1}],

@@ -13,8 +13,9 @@ from torch import Tensor
 
 from hpctrain.analysis.predict.inputs import InputBatch, copy_columns
 from hpctrain.analysis.predict.trained_model import TrainedModel
+from hpctrain.config.toml_read import iter_strings
 from hpctrain.data.config import TextTable
-from hpctrain.data.text_encoding import find_encoding
+from hpctrain.data.sources.csv_sniffer import choose_encoding
 from hpctrain.data.text_table import rows
 from hpctrain.data.text_table.encoder import TextEncoder
 from hpctrain.data.text_table.samples import TokenRows
@@ -71,8 +72,9 @@ class TextPredictor:
         if not path.exists():
             raise DataError(f"{path}: there is no such file or folder")
         if not keep and _holds_lines(path, config):
-            if config.messages:  # Each line is a user's message.
-                config = config.model_copy(update={"messages": "", "prompt": config.messages})
+            if not config.inputs:  # Each line is a whole prompt.
+                columns = {"messages": "", "system": "", "prompt": config.input_columns[-1]}
+                config = config.model_copy(update=columns)
             frames = _iter_lines(path, config)
         else:
             frames = _iter_table(path, config, keep)
@@ -94,7 +96,7 @@ class TextPredictor:
     def _encode(
         self, encoder: TextEncoder, config: TextTable, path: Path, frame: Any, keep: Sequence[str]
     ) -> InputBatch:
-        empty = rows.find_empty_cells(frame[config.input_columns])
+        empty = rows.find_empty_cells(config, frame[config.input_columns])
         if not config.drop_empty:
             remedy = "with --set data.drop_empty=true, such rows get no prediction"
             rows.refuse_empty_cells(path, empty, remedy)
@@ -189,9 +191,9 @@ class TextPredictor:
 
 def _holds_lines(path: Path, config: TextTable) -> bool:
     """Return True for a .txt file with a text on each line, as opposed to a table with a header."""
-    if path.suffix.lower() != ".txt" or len(config.input_columns) > 1:
+    if path.suffix.lower() != ".txt" or (config.inputs and len(config.input_columns) > 1):
         return False
-    if not config.train.lower().endswith(".txt"):
+    if not any(name.lower().endswith(".txt") for name in iter_strings(config.train)):
         return True
     try:
         next(_iter_table(path, config, ()), None)
@@ -214,9 +216,8 @@ def _iter_lines(path: Path, config: TextTable) -> Iterator[Any]:
     """Yield the lines that are not blank, as DataFrames whose index numbers the lines from 1."""
     import pandas
 
+    encoding = choose_encoding(path, config.options.get("encoding"))
     try:
-        with open(path, "rb") as start:
-            encoding = config.options.get("encoding") or find_encoding(start.read(4))
         with open(path, encoding=encoding) as file:
             lines = ((n, line.rstrip("\n")) for n, line in enumerate(file, 1) if line.strip())
             while texts := dict(islice(lines, _WINDOW_ROWS)):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import codecs
 import csv
 import io
 import re
 import warnings
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
-from itertools import dropwhile, groupby, islice
+from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain, dropwhile, groupby, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -37,6 +38,7 @@ _ARCHIVES = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _SUMMARY = re.compile(r"((grand|sub)[ -]?)?(totals?|sum|average|mean):?", re.IGNORECASE)
 _PREVIEW_OPTIONS = {"dtype": str, "nrows": 1000}
 SELECTING_OPTIONS = ("nrows", "skipfooter", "usecols")
+_CELL_OPTIONS = {"decimal", "thousands", "dtype", "na_values", "keep_default_na", "low_memory"}
 _AMBIGUOUS_DOTS = r"-?[1-9]\d{0,2}(\.\d{3})+"
 """A number with dots between its thousands, or with three decimals."""
 _TITLE_MIN_CELLS = 3
@@ -69,7 +71,7 @@ def read_csv(path: Path, options: dict[str, Any], text_columns: Collection[str] 
     if not isinstance(frame, pandas.DataFrame):
         raise ConfigError("data.options: the table is read whole; remove chunksize and iterator")
     # The parser gives each column its own array. A copy joins them, so that later steps are fast.
-    frame = frame.copy()
+    frame = _drop_repeated_headers(frame.copy(), kwargs)
     return frame.dropna(how="all")  # Spreadsheets often export empty rows at the end.
 
 
@@ -91,14 +93,46 @@ def iter_csv(
 
         kwargs = _choose_options(path, _read_start(path), reopen, options)
         with explain_pandas_errors(path):
-            texts = _choose_text_dtypes(reopen(), kwargs, text_columns)
-            chunks = pandas.read_csv(reopen(), **kwargs | {"dtype": texts, "chunksize": rows})
+            kwargs["dtype"] = _choose_text_dtypes(reopen(), kwargs, text_columns)
+            chunks = pandas.read_csv(reopen(), **kwargs | {"chunksize": rows})
         while True:
             with explain_pandas_errors(path), stream.wrap_read_errors():
                 frame = next(chunks, None)
             if frame is None:
                 return
-            yield frame
+            yield _drop_repeated_headers(frame, kwargs)
+
+
+def _drop_repeated_headers(frame: Any, kwargs: dict[str, Any]) -> Any:
+    """Return a DataFrame without the rows that repeat its names, as after `cat a.csv b.csv`."""
+    import pandas
+
+    repeats = frame
+    for name in frame:
+        if len(repeats) and isinstance(name, str) and not re.match(NAMELESS, name):
+            # The second file may begin with a byte-order mark, which also hides its quotes.
+            repeats = repeats[repeats[name].isin([name, f"\ufeff{name}", f'\ufeff"{name}"'])]
+    if len(repeats) in (0, len(frame)):
+        return frame
+    # The names have turned the numbers in their columns into texts, so those are parsed again.
+    text = frame.drop(repeats.index).to_csv(index=False, quoting=csv.QUOTE_ALL)
+    return pandas.read_csv(io.StringIO(text), **{k: kwargs[k] for k in _CELL_OPTIONS & {*kwargs}})
+
+
+def choose_encoding(path: Path, named: str | None) -> str:
+    """Return a file's encoding. What the file shows wins over `named`, which may suit only another.
+
+    Text in other encodings is almost never valid UTF-8, unless it is ASCII or has zero bytes.
+    """
+    with DecompressingReader(path) as stream, suppress(UnicodeError):
+        start = stream.read(4)
+        shown = find_encoding(start)
+        if not named or str(named).lower() == "utf-8" or shown in ("utf-16", "utf-32"):
+            return shown  # UTF-16 and UTF-32 have these names if they have a byte-order mark.
+        texts = codecs.iterdecode(chain([start], stream.iter_chunks()), "utf-8")
+        if shown.startswith("utf-8") and sum(not text.isascii() for text in texts):
+            return shown
+    return str(named)
 
 
 def clean_name(name: object) -> str:
@@ -130,10 +164,8 @@ def split_header(line: str, sep: str) -> list[str]:
 
 def detect_layout(path: Path, options: dict[str, Any]) -> dict[str, Any]:
     """Return the options, completed with the encoding, the separator and the lines to skip."""
-    start = _read_start(path)
-    encoding = options.get("encoding", find_encoding(start))
-    lines = _decode_first_lines(path, start, encoding)
-    layout = {"encoding": encoding} | _infer_read_csv_options(path, lines, options) | options
+    options = options | {"encoding": choose_encoding(path, options.get("encoding"))}
+    layout = _infer_read_csv_options(path, read_first_lines(path, options), options) | options
     return layout | {"sep": str(layout.get("delimiter", layout.get("sep", ",")))}
 
 
@@ -186,11 +218,10 @@ def _choose_options(
     """Return the arguments of `pandas.read_csv` for a file that begins with `start`."""
     import pandas
 
-    encoding = options.get("encoding", find_encoding(start))
-    lines = _decode_first_lines(path, start, encoding)
-    sniffed = _infer_read_csv_options(path, lines, options)
-    kwargs = {"encoding": encoding, "index_col": False, "low_memory": False, "na_values": [""]}
-    kwargs |= sniffed | options
+    encoding = choose_encoding(path, options.get("encoding"))
+    sniffed = _infer_read_csv_options(path, _decode_first_lines(path, start, encoding), options)
+    kwargs = {"index_col": False, "low_memory": False, "na_values": [""]}
+    kwargs |= sniffed | options | {"encoding": encoding}
     if "delimiter" in options:
         kwargs.pop("sep", None)
     if kwargs.get("sep") in (";", "\t") and not {"decimal", "thousands"} & options.keys():
@@ -248,8 +279,8 @@ def check_column_count(path: Path, n_columns: int) -> None:
 
 def read_first_lines(path: Path, options: dict[str, Any]) -> list[str]:
     """Return the lines of a CSV file in which its header is looked for."""
-    start = _read_start(path)
-    return _decode_first_lines(path, start, options.get("encoding", find_encoding(start)))
+    encoding = choose_encoding(path, options.get("encoding"))
+    return _decode_first_lines(path, _read_start(path), encoding)
 
 
 def _read_start(path: Path) -> bytes:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hpctrain.data.file_io import DecompressingReader, open_decompressed
-from hpctrain.data.sources.csv_sniffer import check_column_count, clean_name
+from hpctrain.data.sources.csv_sniffer import check_column_count, choose_encoding, clean_name
 from hpctrain.data.text_encoding import find_encoding
 from hpctrain.errors import ConfigError, DataError
 
@@ -20,7 +20,7 @@ _START_BYTES = 1024
 
 def is_json(path: Path) -> bool:
     """Return True if a file begins with a JSON object, or with a list of them."""
-    return bool(re.match(r'\s*(\[\s*)?\{\s*"', _read_start(path)[0]))
+    return bool(re.match(r'\s*(\[\s*)?\{\s*"', _read_start(path)))
 
 
 def iter_json(
@@ -49,23 +49,21 @@ def iter_json(
         yield frame
 
 
-def _read_start(path: Path) -> tuple[str, str]:
-    """Return the first characters of a file, and its encoding."""
+def _read_start(path: Path) -> str:
+    """Return the first characters of a file."""
     with DecompressingReader(path) as stream:
         start = stream.read(_START_BYTES)
-    encoding = find_encoding(start)
-    return start.decode(encoding, "replace"), encoding
+    return start.decode(find_encoding(start), "replace")
 
 
-def _iter_records(path: Path, given_encoding: str | None) -> Iterator[dict[str, Any]]:
-    start, encoding = _read_start(path)
+def _iter_records(path: Path, encoding: str | None) -> Iterator[dict[str, Any]]:
     number = 0
     try:
         with (
             DecompressingReader(path).wrap_read_errors(),
-            io.TextIOWrapper(open_decompressed(path), given_encoding or encoding) as file,
+            io.TextIOWrapper(open_decompressed(path), choose_encoding(path, encoding)) as file,
         ):
-            is_list = start.lstrip().startswith("[")
+            is_list = _read_start(path).lstrip().startswith("[")
             records = json.load(file) if is_list else (json.loads(s.strip() or "{}") for s in file)
             for number, record in enumerate(records, 1):
                 if not isinstance(record, dict):

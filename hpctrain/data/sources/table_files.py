@@ -16,6 +16,8 @@ from hpctrain.errors import BackendError, ConfigError, DataError
 
 def is_parquet(path: Path) -> bool:
     """Return True for a Parquet file, or a folder of them as Spark and pandas write it."""
+    if path.suffix == ".arrow":  # `datasets` saves these, and pyarrow gives the same batches.
+        return True
     if not path.is_dir():
         # A CSV header could also begin with Parquet's magic bytes PAR1, so require a binary byte
         # after them.
@@ -50,8 +52,12 @@ def read_dataframe(path: Path, options: dict[str, Any], text_columns: Collection
     else:
         try:
             if "columns" not in options:
-                check_column_count(path, _count_parquet_columns(path))
-            frame = pandas.read_parquet(path, **options)
+                names = _open_dataset(path).schema.names  # They include pandas' unnamed index.
+                check_column_count(path, sum(not n.startswith("__index_level_") for n in names))
+            if path.suffix == ".arrow" and not options:
+                frame = _open_dataset(path).to_table().to_pandas()
+            else:
+                frame = pandas.read_parquet(path, **options)
         except ImportError:
             raise BackendError(f"{path}: needs pyarrow: pip install pyarrow") from None
         except TypeError as error:
@@ -91,19 +97,18 @@ def iter_table_chunks(
         yield _clean_column_names(path, frame.dropna(how="all"))
 
 
-def _count_parquet_columns(path: Path) -> int:
-    """Return the number of columns in a Parquet table's schema, without reading its rows."""
-    from pyarrow import dataset
+def _open_dataset(path: Path) -> Any:
+    """Open a Parquet or Arrow table without reading its rows."""
+    from pyarrow import dataset, ipc, memory_map
 
-    names = dataset.dataset(path, partitioning="hive").schema.names
-    return sum(not name.startswith("__index_level_") for name in names)  # pandas' unnamed index
+    if path.suffix == ".arrow":
+        return dataset.dataset(ipc.open_stream(memory_map(str(path))).read_all())
+    return dataset.dataset(path, partitioning="hive")
 
 
 def _iter_parquet(path: Path, rows: int) -> Iterator[Any]:
     try:
-        from pyarrow import dataset
-
-        batches = dataset.dataset(path, partitioning="hive").to_batches(
+        batches = _open_dataset(path).to_batches(
             batch_size=rows, batch_readahead=1, fragment_readahead=1
         )
         # `integer_object_nulls` keeps an empty cell from turning a batch's integers into floats.

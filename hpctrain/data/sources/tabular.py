@@ -15,7 +15,6 @@ import numpy as np
 from hpctrain.data.array_dataset import InMemoryArrayDataset
 from hpctrain.data.label_type_detection import diagnose_regression_targets, looks_like_id
 from hpctrain.data.non_iid_partition import train_test_split
-from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
@@ -28,6 +27,7 @@ from hpctrain.data.sources.table_encoding import (
     write_splits,
 )
 from hpctrain.data.sources.table_files import is_csv, is_parquet, iter_table_chunks, read_dataframe
+from hpctrain.data.sources.table_parts import find_tables
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import BackendError, ConfigError, DataError
 from hpctrain.transport.communicator import Communicator
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from hpctrain.data.config import NamedColumns
 
 _Files = Mapping[str, Path]
-"""The path of the "train" file, and of the "test" file if there is one."""
+"""The tables, by the keys of `find_tables`."""
 
 MAX_CELL_CHARACTERS = 10_000
 MAX_CLASSES = 100_000
@@ -112,7 +112,7 @@ def check_first_rows(config: NamedColumns, rows: int) -> None:
     """
     import pandas
 
-    files = find_required_files(config)
+    files, _ = find_tables(config)
     config = _normalize_column_names(config)
     options = _prepare_files(config, files, rows)
     frames = {
@@ -139,7 +139,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     except ImportError:
         need = 'data.kind = "table" needs pandas: pip install pandas pyarrow'
         raise BackendError(need) from None
-    files = find_required_files(config)
+    files, unread = find_tables(config)
     config = _normalize_column_names(config)
     path = files["train"]
     options = _prepare_files(config, files)
@@ -149,7 +149,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
     spelled = _read_spellings(options, files, frames, [] if config.codes_as_numbers else codes)
     data = pandas.concat([frame[inputs + targets] for frame in frames.values()], keys=frames)
     data, dropped = _drop_incomplete_rows(config, files, data)
-    held_out = data.index.get_level_values(0) == "test"
+    held_out = data.index.get_level_values(0).str.startswith("test")
     if held_out.all() or (config.test and not held_out.any()):
         empty = files["train" if held_out.all() else "test"]
         cause = f" without empty cells; {dropped}" if dropped else ""
@@ -161,7 +161,7 @@ def _preprocess_table(config: NamedColumns) -> ArrayLoadPlan:
 
     train, test = split_rows(config, held_out, None if meta["task"] == "regression" else targets_N)
 
-    notes = [dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
+    notes = [unread, dropped, categorical.describe_similar_spellings(targets[0], meta["classes"])]
     numbers = _extract_valid_numbers(config, data)
     encoded = []
     vocab: dict[str, list[str]] = {}

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.text_table.chat import ChatRenderer, Conversation, Span
-from hpctrain.data.text_table.rows import raise_for_row, read_cells
+from hpctrain.data.text_table.chat import ChatRenderer, Span
+from hpctrain.data.text_table.rows import raise_for_row, read_conversations, read_texts
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.data.text_table.text_format import TextFormat
 from hpctrain.errors import ConfigError
@@ -41,9 +41,9 @@ class TextEncoder:
         Raises:
             DataError: A cell is unusable, or the chat template rejects a conversation.
         """
-        columns = [read_cells(self._config, path, frame[n]) for n in self._config.text_columns]
         if self._form.job == "chat":
-            return self._encode_conversations(path, frame, columns)
+            return self._encode_conversations(path, frame)
+        columns = read_texts(self._config, path, frame)
         if self._form.job == "classification":
             return self._tokenize(*columns)
         prompts, is_cut_N = self._tokenize(columns[0])
@@ -55,11 +55,12 @@ class TextEncoder:
 
         A conversation loses its last answer, and ends where the model begins to write.
         """
-        columns = [read_cells(self._config, path, frame[n]) for n in self._config.input_columns]
+        frame = frame[self._config.input_columns]
         if self._form.job != "chat":
-            return self._tokenize(*columns)
+            return self._tokenize(*read_texts(self._config, path, frame))
         texts = []
-        for row, messages in zip(frame.index, self._to_conversations(columns), strict=True):
+        conversations = read_conversations(self._config, path, frame)
+        for row, messages in zip(frame.index, conversations, strict=True):
             asked = messages[:-1] if messages[-1]["role"] == "assistant" else messages
             try:
                 texts.append(self._chat.render_prompt(asked))
@@ -76,19 +77,8 @@ class TextEncoder:
                 f"the tokenizer's chat template fails on a question and an answer: {error}"
             ) from error
 
-    def _to_conversations(self, columns: list[list[Any]]) -> list[Conversation]:
-        if self._config.messages:
-            return columns[0]
-        roles = ("user", "assistant")
-        return [
-            [{"role": role, "content": text} for role, text in zip(roles, texts, strict=False)]
-            for texts in zip(*columns, strict=True)
-        ]
-
-    def _encode_conversations(
-        self, path: Path, frame: Any, columns: list[list[Any]]
-    ) -> tuple[TokenRows, np.ndarray]:
-        conversations = self._to_conversations(columns)
+    def _encode_conversations(self, path: Path, frame: Any) -> tuple[TokenRows, np.ndarray]:
+        conversations = read_conversations(self._config, path, frame)
         chat = self._chat
         try:
             texts, spans = zip(*chat.render(conversations), strict=True)

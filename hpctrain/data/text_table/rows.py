@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import numpy as np
 
+from hpctrain.data.sources import csv_sniffer
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
 from hpctrain.data.sources.csv_checks import ColumnUse, prepare_csv
-from hpctrain.data.sources.csv_sniffer import SEPARATORS, read_first_lines, split_header
+from hpctrain.data.sources.csv_sniffer import BLANKS, SEPARATORS, read_first_lines, split_header
 from hpctrain.data.sources.table_files import is_csv, iter_table_chunks, read_dataframe
 from hpctrain.data.text_table.chat import Conversation
 from hpctrain.errors import BackendError, ConfigError, DataError
@@ -25,6 +26,7 @@ CHUNK_ROWS = 8192
 ROW_OPTIONS = {"nrows", "skipfooter", "filters"}
 """The options that select rows, which only a reader of the whole file applies."""
 _MAX_LISTED = 12
+_SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "observation": "tool"}
 
 
 def iter_frames(
@@ -81,11 +83,18 @@ def _find_header(path: Path, options: dict[str, Any], names: Collection[str]) ->
         for sep in reversed(SEPARATORS):  # A file with a single column gets the comma.
             if {*split_header(lines[number], sep)}.issuperset(names):
                 return {"sep": sep, "skiprows": number, "header": 0}
-    return {}
+    # A single column under another name has no separator, and its words are no cells.
+    top = lines[: uncommented[0] + 1] if uncommented else []
+    is_in_top = any({*split_header(line, BLANKS)}.issuperset(names) for line in top)
+    is_prose = not is_in_top and csv_sniffer.detect_layout(path, options)["sep"] == BLANKS
+    return {"sep": ","} if is_prose else {}
 
 
-def find_empty_cells(frame: Any) -> Any:
-    """Return a DataFrame that is True for each cell that is missing, blank or an empty list."""
+def find_empty_cells(config: TextTable, frame: Any) -> Any:
+    """Return a DataFrame that is True for each needed cell that is missing, blank or an empty list.
+
+    A row needs no system prompt, and only one of the cells of its prompt.
+    """
 
     def is_blank(cell: Any) -> bool:
         if isinstance(cell, str):
@@ -95,7 +104,8 @@ def find_empty_cells(frame: Any) -> Any:
     empty = frame.isna()
     for name in frame:
         empty[name] |= np.array([is_blank(cell) for cell in frame[name].tolist()], bool)
-    return empty
+    empty.loc[~empty[config.prompt_columns].all(axis=1), config.prompt_columns] = False
+    return empty.drop(columns=config.system or [])
 
 
 def refuse_empty_cells(path: Path, empty: Any, remedy: str = "fill it in") -> None:
@@ -111,15 +121,38 @@ def raise_for_row(path: Path, row: int, problem: str) -> NoReturn:
     raise DataError(f"{path}, row {row:,}: {problem}") from None
 
 
-def read_cells(config: TextTable, path: Path, column: Any) -> list[Any]:
-    """Return the texts of a column without empty cells, or the conversations of `data.messages`.
+def read_texts(config: TextTable, path: Path, frame: Any) -> list[list[Any]]:
+    """Return the rows' inputs, prompts or conversations, and their answers if `frame` has them.
 
     Raises:
         DataError: A cell holds something else.
     """
+    names = [name for name in config.text_columns if name in frame and name != config.system]
+    columns = [_read_cells(config, path, frame[name]) for name in names]
+    if (n_parts := len(config.prompt_columns)) > 1:
+        rows = zip(*columns[:n_parts], strict=True)
+        columns[:n_parts] = [["\n\n".join(filter(str.strip, parts)) for parts in rows]]
+    return columns
+
+
+def read_conversations(config: TextTable, path: Path, frame: Any) -> list[Conversation]:
+    """Return what `read_texts` finds as conversations, each with its system prompt, if any."""
+    chats, *answers = read_texts(config, path, frame)
+    if not config.messages:
+        chats = [[{"role": "user", "content": prompt}] for prompt in chats]
+    cells = _read_cells(config, path, frame[config.system]) if config.system else [""] * len(chats)
+    for chat, cell, *answer in zip(chats, cells, *answers, strict=True):
+        chat += [{"role": "assistant", "content": text} for text in answer]
+        system = cell if cell.strip() else config.system_prompt
+        if system and chat[0]["role"] != "system":
+            chat.insert(0, {"role": "system", "content": system})
+    return chats
+
+
+def _read_cells(config: TextTable, path: Path, column: Any) -> list[Any]:
     read = _read_conversation if column.name == config.messages else _read_text
     cells = []
-    for row, cell in zip(column.index.tolist(), column.tolist(), strict=True):
+    for row, cell in column.astype(object).where(column.notna(), "").items():
         try:
             cells.append(read(cell))
         except ValueError as error:
@@ -151,10 +184,19 @@ def _read_conversation(cell: Any) -> Conversation:
         raise ValueError(expected)
     conversation = []
     for number, message in enumerate(messages, 1):
-        if not isinstance(message, dict) or not isinstance(message.get("role"), str):
-            raise ValueError(f"has no role in message {number}; it {expected}")
         # Parquet gives every message the keys of all messages.
-        message = {key: value for key, value in message.items() if value is not None}
+        items = message.items() if isinstance(message, dict) else ()
+        message = {key: value for key, value in items if value is not None}
+        if "role" not in message and "from" in message:
+            speaker = str(message.pop("from"))
+            message["role"] = _SHAREGPT_ROLES.get(speaker, speaker)
+            message["content"] = message.pop("value", "")
+            if message["role"] not in (*_SHAREGPT_ROLES.values(), "system"):
+                raise ValueError(
+                    f'has message {number} from "{speaker}"; use system, human, gpt or observation'
+                )
+        if not isinstance(message.get("role"), str):
+            raise ValueError(f"has no role in message {number}; it {expected}")
         content = message.get("content", "")
         if isinstance(content, list):
             if not all(isinstance(part, dict) and part.get("text") for part in content):

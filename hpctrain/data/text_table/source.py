@@ -14,8 +14,8 @@ import numpy as np
 
 from hpctrain.data.config import TextTable
 from hpctrain.data.loading.named_items import MULTI_LABEL
-from hpctrain.data.required_files import find_required_files
 from hpctrain.data.shared_memory import ArrayLoadPlan, load_into_shared_memory
+from hpctrain.data.sources.table_parts import find_tables
 from hpctrain.data.sources.tokenizer import vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.text_table.encoder import TextEncoder
@@ -67,7 +67,7 @@ def load_text_table(
 
     def prepare() -> dict[str, Any]:
         nonlocal tokenizer
-        files = find_required_files(config)
+        files, unread = find_tables(config)
         stored = TextFormat(**run.fields) if run.fields else None
         tokenizer, form = prepare_tokenizer(config, model_kind, model_args, stored, run.pretrained)
         key = compute_key(config, files, tokenizer, form) if run.tokens else ""
@@ -81,7 +81,7 @@ def load_text_table(
             form = replace(form, answer_tokens=_list_answer_tokens(tokens, tokenizer, form))
         arrays.update(tokens)
         shapes = {name: (array.shape, array.dtype.str) for name, array in arrays.items()}
-        return facts | {"shapes": shapes, "form": asdict(form)}
+        return facts | {"shapes": shapes, "form": asdict(form), "notes": [*facts["notes"], unread]}
 
     facts = run_on_rank_zero(comm, prepare)
     first_ranks = comm.cross()
@@ -126,14 +126,15 @@ def tokenize_table(
     splits, facts = split_table(config, files, form.model_classes)
     if facts["task"] == "regression" and not config.task:
         _refuse_possible_classes(config, splits["train"])
-    encoded = _encode_splits(config, splits, TextEncoder(config, tokenizer, form))
+    encoded = _encode_splits(config, files, splits, TextEncoder(config, tokenizer, form))
     arrays: Arrays = {}
     n_rows = n_cut = n_left_out = longest = 0
     for key, split in splits.items():
         parts, is_cut, has_targets = zip(*encoded.pop(key), strict=True)
         rows = TokenRows.join(parts)
         if not len(rows):
-            raise DataError(_describe_missing_targets(key, split, form, any(map(any, is_cut))))
+            problem = _describe_missing_targets(key, split, form, any(map(any, is_cut)))
+            raise DataError(f"{files.get(key, files['train'])}: {problem}")
         if rows.tokens_T.max() >= form.n_embeddings:  # A model function may add embeddings.
             facts.setdefault("n_outputs", vocabulary_size(tokenizer))
         targets_N = split.targets_N[np.concatenate(has_targets)]
@@ -168,22 +169,22 @@ def _refuse_possible_classes(config: TextTable, train: Split) -> None:
     # Classes are numbered from -1, 0 or 1, and few numbers are missing.
     if abs(values[0]) <= 1 and 2 * len(values) > values[-1] - values[0]:
         raise ConfigError(
-            f"{train.path}: {config.target_columns[0]} holds {len(values):,} different integers "
+            f"{config.train}: {config.target_columns[0]} holds {len(values):,} different integers "
             f"from {values[0]:g} to {values[-1]:g}, which may be classes or quantities; add "
             'task = "classification" or task = "regression" to [data]'
         )
 
 
 def _encode_splits(
-    config: TextTable, splits: Mapping[str, Split], encoder: TextEncoder
+    config: TextTable, files: Mapping[str, Path], splits: Mapping[str, Split], encoder: TextEncoder
 ) -> dict[str, list[tuple[TokenRows, np.ndarray, np.ndarray]]]:
     """Return each split in parts: the rows with targets, and which rows were cut and have some."""
     encoded: dict[str, list[Any]] = {key: [] for key in splits}
     total = sum(len(split.rows_N) for split in splits.values())
     done = 0
     logged_s = time.monotonic()
-    for path in dict.fromkeys(split.path for split in splits.values()):
-        in_file = {key: split.rows_N for key, split in splits.items() if split.path == path}
+    for position, path in enumerate(files.values()):
+        in_file = {key: split.rows_N[split.files_N == position] for key, split in splits.items()}
         for frame in iter_frames(path, config.options, config.text_columns):
             if not len(frame):
                 continue
@@ -205,9 +206,7 @@ def _encode_splits(
 
 
 def _describe_missing_targets(key: str, split: Split, form: TextFormat, were_cut: bool) -> str:
-    problem = (
-        f"{split.path}: none of the {len(split.rows_N):,} {_SPLITS[key]} rows has targets left"
-    )
+    problem = f"none of the {len(split.rows_N):,} {_SPLITS[key]} rows has targets left"
     if were_cut:
         return (
             f"{problem}, because their prompts fill all {form.max_tokens:,} tokens; raise "

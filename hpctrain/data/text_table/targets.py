@@ -21,7 +21,7 @@ from hpctrain.data.text_table.rows import (
     find_empty_cells,
     iter_frames,
     raise_for_row,
-    read_cells,
+    read_texts,
     refuse_empty_cells,
 )
 from hpctrain.errors import DataError
@@ -36,9 +36,10 @@ _LARGEST_TARGET = 1e18
 class Split:
     """The training rows or the validation rows."""
 
-    path: Path
+    files_N: np.ndarray
+    """The position of each row's file among all files, ascending."""
     rows_N: np.ndarray
-    """The rows' numbers in the file, ascending."""
+    """The rows' numbers, ascending in each file."""
     targets_N: np.ndarray
     """(N,) classes, (N, outputs) values, or (N, 0) if the targets are answers."""
 
@@ -58,7 +59,7 @@ def split_table(
 
     checked = {key: check_rows(config, path) for key, path in files.items()}
     cells = pandas.concat({key: frame for key, (frame, _) in checked.items()})
-    held_out_N = cells.index.get_level_values(0) == "test"
+    held_out_N = cells.index.get_level_values(0).str.startswith("test")
     # The table reader's rules for targets and splits apply.
     keys = ("train", "test", "test_fraction", "task", "classes", "limit_train", "limit_test")
     table = NamedColumns(targets="", standardise=False, **{k: getattr(config, k) for k in keys})
@@ -73,12 +74,9 @@ def split_table(
     ]
     labels_N = targets_N if facts["task"] == "classification" else None
     rows_N = cells.index.get_level_values(1).to_numpy()
+    files_N = np.repeat(np.arange(len(files)), [len(frame) for frame, _ in checked.values()])
     chosen = zip(("train", "test"), split_rows(table, held_out_N, labels_N), strict=True)
-    splits = {
-        key: Split(files.get(key, files["train"]), rows_N[indices], targets_N[indices])
-        for key, indices in chosen
-    }
-    return splits, facts
+    return {key: Split(files_N[at], rows_N[at], targets_N[at]) for key, at in chosen}, facts
 
 
 def check_rows(config: TextTable, path: Path, n_chunks: int | None = None) -> tuple[Any, int]:
@@ -92,13 +90,12 @@ def check_rows(config: TextTable, path: Path, n_chunks: int | None = None) -> tu
     parts = []
     n_dropped = 0
     for frame in islice(frames, n_chunks):
-        empty = find_empty_cells(frame)
+        empty = find_empty_cells(config, frame)
         if not config.drop_empty:
             refuse_empty_cells(path, empty, "fill it in, or set data.drop_empty = true")
         complete = frame[~empty.any(axis=1)]
         n_dropped += len(frame) - len(complete)
-        for name in config.text_columns:
-            read_cells(config, path, complete[name])
+        read_texts(config, path, complete)
         if len(complete):
             parts.append(complete[config.target_columns].copy())
     if not parts:
@@ -113,7 +110,7 @@ def _encode_targets(
     cells: Any,
     model_classes: Sequence[str],
 ) -> tuple[np.ndarray, dict[str, Any]]:
-    is_train_N = cells.index.get_level_values(0) == "train"
+    is_train_N = cells.index.get_level_values(0).str.startswith("train")
     columns = [_parse_target(config, files, cells[name]) for name in cells]
     if config.classes:
         _refuse_unknown_labels(files, columns[0], config.classes, "data.classes; add it there")

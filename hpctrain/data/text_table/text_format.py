@@ -148,10 +148,10 @@ def _choose_format(config: TextTable, model_kind: str, model: Any, tokenizer: An
     is_generic = class_name in (*AUTO_CLASSES.values(), "AutoModel", "AutoModelForMaskedLM")
     if is_generic and class_name != AUTO_CLASSES[job]:
         raise ConfigError(describe_wrong_class(class_name, job))
-    if job == "text_to_text" and config.messages:
+    if job == "text_to_text" and (config.messages or config.system or config.system_prompt):
         raise ConfigError(
-            "data.messages needs a decoder, and this is an encoder-decoder model; name two "
-            "columns in data.prompt and data.answer instead"
+            "data.messages and system prompts need a decoder, and this is an encoder-decoder "
+            "model; name the columns in data.prompt, which takes a list, and data.answer instead"
         )
     text_model = model.get_text_config() if model and not model.is_encoder_decoder else model
     is_classifier = job == "classification"
@@ -179,9 +179,10 @@ def _choose_max_tokens(config: TextTable, model: Any, tokenizer: Any) -> int:
             f"data.max_tokens = {max_tokens}, but the model takes at most {positions:,} tokens; "
             "lower the key, or remove it"
         )
-    n_special = tokenizer.num_special_tokens_to_add(pair=len(config.text_columns) == 2)
+    n_texts = len(config.input_columns) if config.inputs else 1 + bool(config.answer)
+    n_special = tokenizer.num_special_tokens_to_add(pair=n_texts == 2)
     # Below this, a tokenizer does not cut at all.
-    if max_tokens < (least := n_special + len(config.text_columns)):
+    if max_tokens < (least := n_special + n_texts):
         raise ConfigError(
             f"data.max_tokens = {max_tokens} leaves no room for a text; write at least {least}"
         )

@@ -4,6 +4,7 @@ import csv
 import shutil
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import hpctrain
@@ -98,6 +99,25 @@ def test_answers_are_those_of_the_pipeline(lora):
     found = hpctrain.predict("run", "new.jsonl", max_new_tokens=12)
     assert [row["reply"] for row in found] == expected
     assert lora or any(expected)
+
+
+def test_prompts_are_built_as_in_training_whatever_the_encoding(monkeypatch):
+    keys = {"prompt": ["line", "speaker"], "answer": "reply", "system": "price"}
+    train("gpt", steps=1, **keys, system_prompt="Hi", options={"encoding": "cp1252"})
+    prompts = []
+
+    def generate(self, batch, device):
+        for row in range(len(batch.keys)):
+            prompts.append(make_tokenizer().decode(batch.tokens.take(np.array([row])).tokens_T))
+        return np.full(len(batch.keys), "", object)
+
+    monkeypatch.setattr(texts.TextPredictor, "generate", generate)
+    Path("new.csv").write_text("line,speaker,price,reply\né,b,c,d\n,b,,d\n", "utf-8")
+    Path("new.txt").write_text("é\n", "utf-8")
+    hpctrain.predict("run", "new.csv", keep=["reply"])
+    hpctrain.predict("run", "new.txt")
+    turns = ["c\nUser: é\n\nb", "Hi\nUser: b", "Hi\nUser: é"]
+    assert prompts == [f"System: {turn}\nAssistant:" for turn in turns]
 
 
 @BOTH

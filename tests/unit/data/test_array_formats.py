@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from hpctrain.builders.data import inspect_files, load_datasets
-from hpctrain.data import ArrayFiles, NamedColumns
+from hpctrain.data import ArrayFiles, Libsvm
 from hpctrain.data.arrays import hdf5, joined_array
 from hpctrain.data.fingerprint import fingerprint_data
 from hpctrain.data.node_staging import stage_data_to_local_disk
@@ -304,10 +304,10 @@ def test_swapped_axes_of_a_square_grid_are_put_in_order():
         assert (read_all(load_arrays(inputs=inputs, targets=inputs).train)[0] == values[0]).all()
 
 
-def test_a_pattern_of_tables_is_refused():
-    Path("1.csv").write_text("x,y\n1,2\n")
-    with pytest.raises(DataError, match="only arrays and token ids can come from several files"):
-        load(NamedColumns(train="*.csv", targets="y"))
+def test_a_pattern_of_libsvm_files_is_refused():
+    Path("1.txt").write_text("1 1:2\n")
+    with pytest.raises(DataError, match="only tables, arrays and token ids can come from several"):
+        load(Libsvm(train="*.txt"))
 
 
 def test_a_forecast_may_have_a_second_time_axis():

@@ -107,7 +107,7 @@ ROWS = "t,y\n" + "a,no\nb,yes\n" * 5
         ('{"t": "a", "y": 1}\n{"t": "a\n', {}, "line 2: is not valid JSON"),
         ('{"t": "\\ud83d", "y": 1}\n', {}, "row 1: t holds half a character"),
         ('{"t": "a", "y": [1, 2]}\n', {}, "row 1: y holds"),
-        ('{"m": [{"from": "human"}]}\n', {"messages": "m"}, "row 1: m has no role in message 1"),
+        ('{"m": [{"by": "human"}]}\n', {"messages": "m"}, "row 1: m has no role in message 1"),
         ('{"m": [{"role": "assistant"}]}\n', {"messages": "m"}, "row 1: m has no content"),
         ("t,y\n", {}, "has no rows"),
         ("text,y\na,b\n", {}, "there is no column t in train, which has text, y"),
