@@ -81,11 +81,13 @@ class Train(Table):
     """The [train] section: run length, device, numeric precision and model compilation."""
 
     epochs: float | None = Field(default=None, gt=0)
-    """Number of epochs to train; fractions are allowed. Alternatively, set `samples`, `steps` or
-    `budget`.
+    """Number of epochs to train; fractions are allowed. Alternatively, set `samples`, `tokens`,
+    `steps` or `budget`.
     """
     samples: int | None = Field(default=None, ge=1)
     """Number of training samples to process, over all ranks."""
+    tokens: float | None = Field(default=None, ge=1)
+    """Number of tokens of data.kind = "text" to train on, over all ranks, such as 2e9."""
     steps: int | None = Field(default=None, ge=1)
     """Number of optimizer steps to take."""
     budget: Annotated[str, BeforeValidator(_validate_node_hour_budget)] | None = None
@@ -133,7 +135,7 @@ class Train(Table):
     @model_validator(mode="after")
     def _check_settings(self) -> Train:
         """Check that exactly one training length is set, and validate `threads` and `precision`."""
-        lengths = ("epochs", "samples", "steps", "budget")
+        lengths = ("epochs", "samples", "steps", "tokens", "budget")
         set_keys = [k for k in lengths if getattr(self, k) is not None]
         if len(set_keys) != 1:
             raise ValueError(

@@ -8,7 +8,8 @@
     kind = "adascale": p = 1, and gain includes the factor (B_simple + reference_batch) /
     (B_simple + batch), with B_simple the measured B_S - 1 (the lower end of its interval if it is
     not resolved; 0 before it is known): "linear" far below B_simple, constant above it
-    warm-up:   min(1, (samples_seen + batch_global) / warm-up samples); 1 without warm-up
+    warm-up:   min(1, (samples_seen + batch_global) / warm-up samples); 1 without warm-up;
+               with warmup_steps, min(1, (step + 1) / warmup_steps)
     constant:  1
     cosine:    f + (1 - f) * (1 + cos(pi * t)) / 2, f = final_fraction, t running from 0 to 1
                between the end of warm-up and the end of training
@@ -127,6 +128,11 @@ class LrConfig(Table):
     """Length of the linear learning rate warm-up, in epochs."""
     warmup_samples: int = Field(default=0, ge=0)
     """Length of the linear warm-up in samples; an alternative to `warmup_epochs`."""
+    # Checkpoints hold a hash of the section's repr, which must stay the same for stored runs.
+    warmup_steps: int | None = Field(default=None, ge=0, repr=False)
+    """Length of the linear warm-up in optimizer steps; another alternative. A cosine decay begins
+    after this many batches of `batch_global`.
+    """
     final_fraction: float = Field(default=0.0, ge=0.0, le=1.0)
     """Final learning rate of "cosine", "onecycle" and "wsd", as a fraction of the peak."""
     decay_fraction: float = Field(default=0.2, gt=0.0, le=1.0)
@@ -160,8 +166,8 @@ class LrConfig(Table):
                 f'critical_batch has no effect with kind = "{self.kind}"; drop it or set '
                 'kind = "stich"'
             )
-        if self.warmup_epochs and self.warmup_samples:
-            raise ValueError("give warmup_epochs or warmup_samples, not both")
+        if sum(map(bool, (self.warmup_epochs, self.warmup_samples, self.warmup_steps))) > 1:
+            raise ValueError("give only one of warmup_epochs, warmup_samples and warmup_steps")
         if self.final_fraction and self.schedule not in ("cosine", "onecycle", "wsd"):
             raise ValueError(
                 f'final_fraction has no effect with schedule = "{self.schedule}"; '
@@ -207,6 +213,11 @@ class LrConfig(Table):
                 "learning rate then decays only in the last lr.decay_fraction of the budget"
             )
 
+    def for_batch(self, batch_global: int) -> LrConfig:
+        """Return the section with `warmup_steps` also in samples, as the decay needs it. Pure."""
+        samples = self.warmup_samples or (self.warmup_steps or 0) * batch_global
+        return self.model_copy(update={"warmup_samples": samples})
+
     def lr_at(
         self,
         samples_seen: int,
@@ -216,6 +227,7 @@ class LrConfig(Table):
         batch_update: int | None = None,
         delay: int = 0,
         *,
+        step: int = 0,
         gain: float = 1.0,
         budget_factor: float | None = None,
     ) -> float:
@@ -229,14 +241,18 @@ class LrConfig(Table):
             batch_update: Samples that one update averages over, if fewer than `batch_global`
                 (`[[sync]]`). The scaling rule uses this number.
             delay: Steps between computing a gradient and applying it.
+            step: Optimizer steps before this one.
             gain: Multiplies the result: `Decision.gain`, which includes `adascale_lr_factor` for
                 kind = "adascale".
             budget_factor: The budget's decay factor (`LrDecaySegment`); replaces the schedule's.
         """
         warmup = self._warmup_length(total_samples, samples_per_epoch)
-        ramp = min(1.0, (samples_seen + batch_global) / warmup) if warmup else 1.0
+        position, stride = samples_seen, batch_global
+        if self.warmup_steps:
+            warmup, position, stride = self.warmup_steps, step, 1
+        ramp = min(1.0, (position + stride) / warmup) if warmup else 1.0
         if self.schedule == "onecycle":
-            half_wave = (1.0 - math.cos(math.pi * min(1.0, samples_seen / warmup))) / 2.0
+            half_wave = (1.0 - math.cos(math.pi * min(1.0, position / warmup))) / 2.0
             ramp = _ONECYCLE_INITIAL + (1.0 - _ONECYCLE_INITIAL) * half_wave
         decay_factor = self.decay_at(samples_seen, total_samples, samples_per_epoch)
         if budget_factor is not None:

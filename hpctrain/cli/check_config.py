@@ -35,7 +35,7 @@ def check(
     32 MiB whole, and the header and first rows of a larger one, and says what it did not check.
     """
     from hpctrain.config.loader import load_config
-    from hpctrain.data.config import ArrayFiles
+    from hpctrain.data.config import ArrayFiles, Text
     from hpctrain.data.missing_files import describe_missing_files
     from hpctrain.launch.job_validation import describe_missing_pillow
 
@@ -51,6 +51,10 @@ def check(
         from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 
         unread = check_csv_and_libsvm_files(loaded.run.data)
+    if not missing and isinstance(loaded.run.data, Text):
+        from hpctrain.data.sources.corpus_shards import refuse_corpus_as_raw_text
+
+        refuse_corpus_as_raw_text(loaded.run.data)
     if not missing and isinstance(loaded.run.data, ArrayFiles):
         from hpctrain.data.arrays.source import check_arrays
 

@@ -106,6 +106,7 @@ COMMAND_SECTIONS = {
     "Configuration and data": {
         "config": "print_config",
         "data": "download_data",
+        "tokenize": "tokenize_corpus",
         "schema": "print_config",
     },
     "Cluster setup": {

@@ -18,7 +18,7 @@ KEY_SYNONYMS = {
     "learning_rate": "lr.base",
     "base_lr": "lr.base",
     "max_lr": "lr.base",
-    "warmup_steps": "lr.warmup_samples: steps times batch_global",
+    "warmup_steps": "lr.warmup_steps",
     "warmup": "lr.warmup_epochs",
     "batch_size": "batch.batch_global: the samples of one step on all ranks together",
     "train_batch_size": "batch.batch_global: the samples of one step on all ranks together",

@@ -40,8 +40,8 @@ _PATH_MAX = 4096
 ConfigPath = str | os.PathLike[str]
 
 EXCLUSIVE_KEYS: dict[KeyPath, tuple[str, ...]] = {
-    ("train",): ("epochs", "samples", "steps", "budget"),
-    ("lr",): ("warmup_epochs", "warmup_samples"),
+    ("train",): ("epochs", "samples", "steps", "tokens", "budget"),
+    ("lr",): ("warmup_epochs", "warmup_samples", "warmup_steps"),
     ("data",): ("test", "test_fraction"),
 }
 """Maps a section to its mutually exclusive keys, of which a run has only one."""

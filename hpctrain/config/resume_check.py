@@ -10,7 +10,7 @@ from typing import Any
 
 from hpctrain.config.aliases import printed_spelling
 from hpctrain.config.diff import ConfigChange, diff_configs, iter_dotted_items
-from hpctrain.config.loader import LoadedConfig, load_config, validate_config
+from hpctrain.config.loader import EXCLUSIVE_KEYS, LoadedConfig, load_config, validate_config
 from hpctrain.config.run_config import Run
 from hpctrain.config.toml_read import parse_toml, read_config_text
 from hpctrain.config_base import Train
@@ -26,7 +26,7 @@ from hpctrain.runs.status import RunStatus, read_status
 RESULT_AFFECTING_SECTIONS = {
     "seed", "data", "model", "lora", "optimiser", "lr", "batch", "exchange", "sync", "regulariser",
 }  # fmt: skip
-_TRAINING_LENGTH_KEYS = {"train.epochs", "train.samples", "train.steps", "train.budget"}
+_TRAINING_LENGTH_KEYS = {f"train.{key}" for key in EXCLUSIVE_KEYS[("train",)]}
 _READING_KEYS = (
     "every_folder", "codes_as_numbers", "exif_orientation", "split_in_memory", "decode", "align",
 )  # fmt: skip
@@ -237,7 +237,7 @@ def is_run_complete(run: Path, requested: LoadedConfig) -> bool:
     exchange = NodeDefaults.from_saved_config(before.exchange).apply_to(resumed.exchange)
     changed = diff_configs(before, resumed.model_copy(update={"exchange": exchange}))
     length_changed = any(change.key in _TRAINING_LENGTH_KEYS for change in changed)
-    if length_changed and not _has_trained_long_enough(status, requested.run.train):
+    if length_changed and not _has_trained_long_enough(status, requested.run.length):
         return False
     check_completed_run_settings(run, changed, requested)
     return True

@@ -10,7 +10,7 @@ from pydantic import AfterValidator, Field, ValidationInfo, field_validator, mod
 from hpctrain.batch import BatchConfig, Fixed
 from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.config_base import Evaluate, Table, TopologyConfig, Train, WatchdogConfig
-from hpctrain.data import DataConfig
+from hpctrain.data import DataConfig, Text
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Dense, ExchangeConfig, Topk
 from hpctrain.models import CustomModel, ModelConfig
@@ -89,6 +89,14 @@ class Run(Table):
         """True if model replicas train at their own pace, so their step counts may differ."""
         return any(rule.own_pace for rule in self.sync)
 
+    @property
+    def length(self) -> Train:
+        """The [train] section, with a length in tokens rounded up to whole samples."""
+        if not (self.train.tokens and isinstance(self.data, Text)):
+            return self.train
+        samples = math.ceil(self.train.tokens / self.data.context)
+        return self.train.model_copy(update={"samples": samples})
+
     @model_validator(mode="before")
     @classmethod
     def _default_lr_schedule_to_wsd(cls, tree: Any) -> Any:
@@ -147,6 +155,11 @@ class Run(Table):
         self.exchange.require_fit(self.train, self.optimiser)
         self.lr.check_schedule_fits_budget(self.train)
         self.model.check_data_config(self.data)
+        if self.train.tokens and not isinstance(self.data, Text):
+            raise ValueError(
+                'train.tokens needs the equally long samples of data.kind = "text"; for '
+                f'"{self.data.kind}", give train.epochs, samples or steps'
+            )
         is_pretrained = isinstance(self.model, CustomModel) and self.model.uses_from_pretrained
         if self.lora and not is_pretrained:
             raise ValueError(

@@ -64,6 +64,11 @@ class ResidualClipping:
             if isinstance(factor, Tensor) and not has_gpu_residual(self.exchange):
                 self._factor = AsyncHostCopy(factor)
 
+    @property
+    def factor_copy(self) -> AsyncHostCopy | None:
+        """The last update's clipping factor, if it is being copied from a GPU."""
+        return self._factor if isinstance(self._factor, AsyncHostCopy) else None
+
     def scale_residual_if_outlier(self) -> None:
         """Shrink the error-feedback residual if the last gradient was clipped unusually hard.
 

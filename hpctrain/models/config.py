@@ -213,7 +213,8 @@ class CustomModel(ModelKeys):
     method `per_sample_loss(inputs, targets)` decides its own loss (see `models/loss.py`). A
     method named `from_pretrained`, as in "transformers:AutoModelForCausalLM.from_pretrained", is
     called with `args` alone. So is a class or function that has no parameter for `spec`, such as
-    "neuralop.models:FNO".
+    "neuralop.models:FNO". For "transformers:AutoModelForCausalLM.from_config", `args` are the keys
+    of a config.json, and `vocab_size` is by default that of the data.
     """
 
     kind: Annotated[str, Field(pattern=IMPORT_PATH_RE)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, get_origin
 
 from torch import nn
@@ -35,8 +36,11 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
         ConfigError: The function cannot be imported or rejects the arguments, or its result is not
             a module, has uninitialized lazy layers or does not fit the data.
     """
+    is_from_config = config.kind.startswith("transformers:") and config.kind.endswith("from_config")
     if config.uses_from_pretrained:
         module = load_pretrained_model(config, spec, is_new_run=is_new_run)
+    elif is_from_config:
+        module = _build_from_config(config, spec, is_new_run=is_new_run)
     else:
         # Record `eval()` calls during the import too, since importing may build a part of the
         # model.
@@ -58,13 +62,33 @@ def make_custom_model(config: CustomModel, spec: Spec, *, is_new_run: bool = Tru
     if "use_kernels" not in config.args:
         avoid_hub_kernels(module)
     if is_new_run and find_hf_models(module):
-        check_language_models(module, spec, is_loaded=config.uses_from_pretrained)
+        # The checks run the model, which they cannot do on the meta tensors of `hpctrain plan`.
+        is_built = is_from_config and not next(module.parameters()).is_meta
+        check_language_models(module, spec, is_loaded=config.uses_from_pretrained or is_built)
         switch_hf_models_to_training(module)
     elif config.uses_from_pretrained:
         check_language_models(module, spec, is_loaded=True)
         module.train()
     switch_off_kv_cache(module)
     return module
+
+
+def _build_from_config(config: CustomModel, spec: Spec, *, is_new_run: bool) -> Any:
+    """Build a model of transformers with random weights; `args` are the keys of its config.json."""
+    build = import_user_object(f'model.kind = "{config.kind}"', config.kind)
+    make_config = import_module("transformers").AutoConfig.for_model
+    inferred = {"vocab_size": spec.n_outputs} if spec.task == "language" else {}
+    try:
+        settings = make_config(**inferred | config.args)
+    except Exception as error:  # transformers validates with error classes of its own
+        raise ConfigError(
+            f'[model.args] must be the keys of a config.json, such as model_type = "llama": {error}'
+        ) from error
+    # transformers stores a mistyped key, and then builds the model with the default size.
+    unknown = vars(settings).keys() - vars(make_config(settings.model_type)).keys()
+    if is_new_run and (names := ", ".join(sorted(unknown & config.args.keys()))):
+        raise ConfigError(f"model.args: {type(settings).__name__} has no {names}; use its own keys")
+    return build(settings)
 
 
 def _takes_spec(build: Any, args: dict[str, Any]) -> bool:

@@ -212,6 +212,7 @@ _STEP_FIELDS = {
     "accuracy": "accuracy {}",
     "lr": "lr {:.4g}",
     "samples_per_s": "{:.0f} samples/s",
+    "tokens_per_s": "{:.0f} tokens/s",
 }
 
 

@@ -17,6 +17,7 @@ from hpctrain.config.resume_check import (
 from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import store_secrets
 from hpctrain.control.cpu_affinity import CpuAffinity
+from hpctrain.data.config import Text
 from hpctrain.data.file_io import describe_changed_files, stat_data_files
 from hpctrain.data.required_files import find_required_files
 from hpctrain.errors import DataError, warn_user
@@ -97,6 +98,7 @@ def log_run_start(
     )
     logger = run_manager.logger
     logger.name_terms = ctx.loss_terms.name_means
+    logger.tokens_per_sample = resolved.data.context if isinstance(resolved.data, Text) else 0
     size = extrapolate_size(state or trainer.state_dict(), ctx.comm.size)
     logger.print_lines(format_startup_summary(loaded, ctx, cores, size))
     if finished:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -175,6 +175,26 @@ class StepRunner(ABC):
         ctx.exchange.all_gather_parameters()
         ctx.timer.end_phase("compute")
 
+    def _make_grad_norm_reader(self) -> Callable[[], float | None]:
+        """Return a function that gives the last update's gradient norm, and never waits. Local.
+
+        It reads only values that reach the host anyway. The CPU's noise measurement is not among
+        them, because its steps depend on timing.
+        """
+        ctx = self._ctx
+        norm = ctx.optimizer.norm
+        if isinstance(norm, float):
+            return lambda: norm
+        if ctx.device.type != "cuda" or ctx.config.optimiser.sharded:
+            return lambda: None
+        if squares := ctx.measurement.current_step.mean_sq:  # the loss is read after it
+            return lambda: math.sqrt(squares.wait_and_get_tensor()[0])
+        factor = ctx.clipping.factor_copy
+        limit = ctx.config.optimiser.clip_norm or 0.0
+        return lambda: (
+            float(limit / factor.wait_and_get_tensor()) if factor and factor.test() else None
+        )
+
     def _start_stats_allreduce(self, samples: int) -> None:
         """Start the all-reduce of this rank's loss, non-finite flag and stop request.
 
@@ -320,8 +340,10 @@ class BlockingStepRunner(StepRunner):
         # Sync rules run even if this replica skips its update, or the other replicas would hang.
         ctx.sync_rules.before_optimizer_step(step_info)
         ctx.timer.end_phase("sync")
+        ctx.logger.read_grad_norm = lambda: None
         if updates and len(unused) < len(ctx.flat.parameters):
             self._optimizer_step(lr, batch, unused)
+            ctx.logger.read_grad_norm = self._make_grad_norm_reader()
         ctx.sync_rules.after_optimizer_step(step_info)
         # The moving average is updated after the sync rules, so it sees the synchronized weights.
         ctx.ema.update()
@@ -346,6 +368,7 @@ class _EnqueuedGpuStep:
     measured: StepGradNormMeasurement
     finite: bool
     """False if the exchange found inf or NaN; identical on all ranks."""
+    read_grad_norm: Callable[[], float | None]
 
 
 class NonBlockingGpuStepRunner(StepRunner):
@@ -401,8 +424,9 @@ class NonBlockingGpuStepRunner(StepRunner):
         ctx.ema.update()
         ctx.timer.end_phase("sync")
         ctx.clock.count_step(batch.batch_global, batch.batch_local)
+        read_norm = self._make_grad_norm_reader()
         return _EnqueuedGpuStep(
-            ctx.clock.snapshot(), batch, lr, ctx.measurement.current_step, finite
+            ctx.clock.snapshot(), batch, lr, ctx.measurement.current_step, finite, read_norm
         )
 
     def _read_loss_and_log_step(self, step: _EnqueuedGpuStep) -> ReducedStepStats:
@@ -410,6 +434,7 @@ class NonBlockingGpuStepRunner(StepRunner):
         ctx = self._ctx
         batch = step.batch
         ctx.measurement.current_step = step.measured
+        ctx.logger.read_grad_norm = step.read_grad_norm
         self._start_stats_allreduce(batch.batch_local)
         local, replica = ctx.control_plane.wait_for_replica_sums()
         if replica.non_finite or not step.finite:

@@ -170,13 +170,14 @@ class Trainer:
         config = self.ctx.config
         clock = self.ctx.clock
         budget = self.ctx.budget
-        return config.lr.lr_at(
+        return self.ctx.lr.lr_at(
             clock.samples,
             clock.total_samples,
             clock.samples_per_epoch,
             batch.batch_global,
             batch.batch_replica or 1,
             config.exchange.steps_late,
+            step=clock.step,
             gain=gain,
             budget_factor=budget.lr_factor(clock.samples) if budget else None,
         )

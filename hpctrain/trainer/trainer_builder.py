@@ -35,9 +35,10 @@ from hpctrain.control.device_setup import (
 )
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
-from hpctrain.data.config import ArrayFiles, Images, Source, TextTable
+from hpctrain.data.config import ArrayFiles, Images, Source, Text, TextTable
 from hpctrain.data.node_staging import stage_data_to_local_disk
 from hpctrain.data.shared_memory import check_equal_sample_counts
+from hpctrain.data.sources.corpus_shards import refuse_corpus_as_raw_text
 from hpctrain.data.spec import DataSets
 from hpctrain.errors import ConfigError, DataError, warn_user
 from hpctrain.models import CustomModel
@@ -340,6 +341,8 @@ def load_data_and_model(
             source = source.with_default_workers(default_workers)
         return load_data(run.model_copy(update={"data": source}), comm, checkpoint, folder)
 
+    if not checkpoint and isinstance(run.data, Text):
+        run_on_rank_zero(comm, partial(refuse_corpus_as_raw_text, run.data))
     data = load(run.data)
     flat = build_model(run, data, device, rng, comm, checkpoint)
     if checkpoint or not isinstance(run.model, CustomModel):

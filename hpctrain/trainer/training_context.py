@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from hpctrain.batch.batch_size_controller import BatchController
+from hpctrain.batch.lr_schedule import LrConfig
 from hpctrain.builders.batch import build_epoch_diversity, build_exact_diversity, build_policy
 from hpctrain.builders.exchange import build_exchange_and_optimizer
 from hpctrain.builders.regularize import build_regularizer
@@ -211,6 +212,11 @@ class TrainingContext:
         return self.run_manager.logger
 
     @cached_property
+    def lr(self) -> LrConfig:
+        """The [lr] section, with a warm-up in steps also given in samples."""
+        return self.config.lr.for_batch(self.config.batch.batch_global)
+
+    @cached_property
     def loss_dtype(self) -> torch.dtype:
         """The dtype of the losses, and of the model's floating-point inputs."""
         return parameter_dtype(self.flat.module)
@@ -300,8 +306,8 @@ class TrainingContext:
             return defaults
         batch = self.config.batch.batch_global
         per_epoch = len(self.data.train)
-        samples = TrainingClock.from_config(self.config.train, per_epoch, batch).total_samples
-        warmup = self.config.lr.warmup_samples or self.config.lr.warmup_epochs * per_epoch
+        samples = TrainingClock.from_config(self.config.length, per_epoch, batch).total_samples
+        warmup = self.lr.warmup_samples or self.lr.warmup_epochs * per_epoch
         defaults.fit_to_run(samples / batch, warmup / batch)
         return defaults
 
@@ -345,7 +351,7 @@ class TrainingContext:
         config = self.config
         rank = self.comm.rank
         size = self.comm.size
-        clock = TrainingClock.from_config(config.train, len(train), config.batch.batch_global)
+        clock = TrainingClock.from_config(config.length, len(train), config.batch.batch_global)
         shards = partition_dataset(config.data, train, size, config.seed)
         sampler = GlobalBatchSampler(
             len(train), config.seed, rank, size, shards, self.replicas.replica_ranks
@@ -379,7 +385,7 @@ class TrainingContext:
         )
         return BatchController(
             batch,
-            self.config.lr,
+            self.lr,
             build_policy(batch),
             ranks=self.comm.size,
             replicas=self.replicas.n_replicas,

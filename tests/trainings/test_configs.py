@@ -74,7 +74,8 @@ def case(path):
     "a9a-logistic", "cifar-resnet20", "csv-table", "fields", "flagship", "full", "shakespeare-topk"
 )
 @pytest.mark.usefixtures("each_file_is_decompressed_once")
-@pytest.mark.parametrize("path", [case(path) for path in CONFIGS])
+# The Llama needs a corpus and smaller sizes, which test_pretraining.py gives it.
+@pytest.mark.parametrize("path", [case(p) for p in CONFIGS if p.stem != "llama-pretraining"])
 def test_config_trains_three_steps(path, tmp_path, request):
     run = load_config(path).run
     overrides = ["record.progress=none", "record.every_steps=1", "data.limit_test=32"]

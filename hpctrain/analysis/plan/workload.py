@@ -65,7 +65,7 @@ def _read_config(inputs: Inputs, path: Path | None, settings: Sequence[str]) -> 
     run = loaded.run
     origin = "configured"
     batch = run.batch.batch_global
-    length = run.train
+    length = run.length
     steps: float | None = length.steps
     if not steps and length.samples:
         steps = length.samples / batch

@@ -72,7 +72,7 @@ class TokenizedText:
         """
         pieces = [
             np.array(tokenizer.encode(text, add_special_tokens=False, verbose=False), np.uint32)
-            for text in _iter_text_chunks(path)
+            for text in iter_text_chunks(path)
         ]
         return cls(path, pieces, sum(map(len, pieces)))
 
@@ -88,7 +88,7 @@ class TokenizedText:
             position += len(piece)
 
 
-def _iter_text_chunks(path: Path) -> Iterator[str]:
+def iter_text_chunks(path: Path) -> Iterator[str]:
     """Yield a file's text in chunks that end after a newline, or else before a space."""
     rest = ""
     with DecompressingReader(path) as stream:

@@ -98,6 +98,12 @@ FIELDS: dict[LineKind, dict[str, tuple[str, str]]] = {
             "samples/s",
             "throughput of all ranks together since the previous `step` line",
         ),
+        "tokens_per_s": ("tokens/s", 'the same throughput in tokens, with data.kind = "text"'),
+        "grad_norm": (
+            "",
+            "norm of this step's gradient on rank 0 after the exchange and before clipping. A "
+            "configured run logs it with `optimizer.clip_norm`, or with a dense exchange on GPUs",
+        ),
         "bs_bound": (
             "samples",
             "gradient diversity B_S = 1 + `noise_s2` / `noise_mu2` (the gradient noise "

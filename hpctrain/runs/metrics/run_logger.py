@@ -109,6 +109,10 @@ class RunLogger:
         self._changed_settings: Sequence[str] = ()
         self.name_terms: Callable[[Sequence[float]], Mapping[str, float]] = lambda _: {}
         """Returns the means of the loss's further terms by name, given their all-reduced sums."""
+        self.tokens_per_sample = 0
+        """The length of every sample of a text; 0 for other data."""
+        self.read_grad_norm: Callable[[], float | None] = lambda: None
+        """Returns the gradient norm of the step that is being logged, if it is known."""
 
     @property
     def folder(self) -> Path | None:
@@ -227,6 +231,7 @@ class RunLogger:
                 loss=sums.loss / sums.samples,
                 accuracy=None if math.isnan(sums.correct) else sums.correct / sums.samples,
                 metrics=self.name_terms(sums.terms) or None,
+                grad_norm=self.read_grad_norm(),
                 loss_from_step=from_step,
                 loss_to_step=to_step,
                 **self._step_fields,
@@ -453,6 +458,8 @@ class RunLogger:
         step_s = means["step_s"]
         samples = (sums.samples_timed - previous.samples_timed) / steps
         means["samples_per_s"] = samples / step_s if step_s else None
+        if step_s and self.tokens_per_sample:
+            means["tokens_per_s"] = self.tokens_per_sample * samples / step_s
         return means
 
     def _log_record(self, kind: LineKind, clock: TrainingProgress, **values: object) -> None:

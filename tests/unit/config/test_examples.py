@@ -51,10 +51,11 @@ def test_a_printed_example_works_alone_and_finds_its_download(path, capsys):
 
     name = example_dataset_name(run.data)
     own_files = ("table", "text_table", "images", "arrays")
-    assert (name is None) == (run.data.kind in ("digits", "synthetic", *own_files))
+    has_own_ids = getattr(run.data, "has_token_ids", False)
+    assert (name is None) == (run.data.kind in ("digits", "synthetic", *own_files) or has_own_ids)
     if run.data.kind == "arrays":
         touch("ostia_monthly.nc")
-    if run.data.kind in ("table", "text_table", "images"):
+    if run.data.kind in ("table", "text_table", "images") or has_own_ids:
         touch(run.data.train)
     if name:
         assert describe_missing_files(run.data).endswith(f"\n  hpctrain data {name}")

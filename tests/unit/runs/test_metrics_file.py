@@ -57,6 +57,7 @@ def test_every_field_is_documented():
         assert [name for name in fields if f"`{name}`" not in page] == []
     seconds = {name: unit for name, (unit, _) in FIELDS["step"].items() if name.endswith("_s")}
     assert seconds.pop("samples_per_s") == "samples/s"
+    assert seconds.pop("tokens_per_s") == "tokens/s"
     assert set(seconds.values()) == {"s"}
 
 
