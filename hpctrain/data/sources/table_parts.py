@@ -11,6 +11,7 @@ from hpctrain.data.required_files import find_required_files
 from hpctrain.errors import DataError
 from hpctrain.units import join_truncated
 
+_Table = NamedColumns | TextTable
 _FORMAT = re.compile(r"\.(parquet|arrow|jsonl?|csv|tsv)(\.gz|\.bz2|\.xz)?$", re.IGNORECASE)
 _NO_ROWS = re.compile(r"(^|/)(_|(state|dataset_(dict|infos?))\.json$|cache-\w+\.arrow$)")
 """Matches what Spark and `datasets` write beside the rows."""
@@ -18,7 +19,7 @@ _SPLIT = re.compile(r"(?<![a-z=])(train|test|val|dev|eval)(?:ing|id|idation|uati
 """Matches a split's name in a path. In a folder such as stage=test, it is a column's value."""
 
 
-def find_tables(config: NamedColumns | TextTable) -> tuple[dict[str, Path], str]:
+def find_tables(config: _Table) -> tuple[dict[str, Path], str]:
     """Return the tables in the order of their rows, and a note on those that are left out. Local.
 
     A split's first table has the key "train" or "test", and further keys begin with that word.
@@ -26,7 +27,7 @@ def find_tables(config: NamedColumns | TextTable) -> tuple[dict[str, Path], str]
     """
     given = find_required_files(config)
     found = {key: _list_tables(path) for key, path in given.items()}
-    chosen = {key: _choose_split(key, given[key], tables) for key, tables in found.items()}
+    chosen = {key: _choose_split(config, key, given[key], found[key]) for key in given}
     held_out = {file.resolve() for key in chosen if key.startswith("test") for file in chosen[key]}
     files: dict[str, Path] = {}
     for key, path in given.items():
@@ -56,12 +57,14 @@ def _list_tables(path: Path) -> list[Path]:
     return [file for file in files if path.is_dir() and _FORMAT.search(file.name)] or files
 
 
-def _choose_split(key: str, path: Path, tables: list[Path]) -> list[Path]:
+def _choose_split(config: _Table, key: str, path: Path, tables: list[Path]) -> list[Path]:
     """Return those tables of a folder or a pattern whose names fit the split of `key`."""
     folder = path if path.is_dir() else base_folder(path)
+    filters_splits = "split" in str(config.options.get("filters")).lower()
     named: dict[str, list[Path]] = {"train": [], "test": [], "val": [], "": []}
     for file in tables:
-        words = _SPLIT.findall(str(file.relative_to(folder)).lower().replace("split=", ""))
+        name = str(file.relative_to(folder)).lower()
+        words = _SPLIT.findall(name if filters_splits else name.replace("split=", ""))
         named.get(words[-1] if words else "", named["val"]).append(file)
     held_out = named["val"] or named["test"]  # A published test split often lacks its labels.
     if key.startswith("test"):
@@ -70,12 +73,14 @@ def _choose_split(key: str, path: Path, tables: list[Path]) -> list[Path]:
 
 
 def _join_folder(path: Path, tables: list[Path]) -> list[Path]:
-    """Return a folder itself if it is one Parquet table, and else the `tables` of `path`."""
+    """Return `tables`, or their folder if it is one Parquet table, with its partition columns."""
     formats = sorted({found[1] for file in tables if (found := _FORMAT.search(file.name))})
     if path.is_dir() and len(formats) > 1:  # They may hold the same rows.
         raise DataError(
             f"{path}: has tables as {' and '.join(formats)}; choose some with a list, or with a "
             f"pattern such as {path}/**/*.{formats[0]}"
         )
-    is_parquet_folder = path.is_dir() and formats in ([], ["parquet"])
-    return [path] if is_parquet_folder and tables == _list_files(path) else tables
+    if not path.is_dir() or formats not in ([], ["parquet"]):
+        return tables
+    folders = (path, *path.glob("split=*"))
+    return next(([folder] for folder in folders if tables == _list_files(folder)), tables)

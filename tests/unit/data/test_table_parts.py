@@ -48,7 +48,7 @@ GLUE = "train.jsonl validation.jsonl test.jsonl"
         (GLUE, {"train": "d", "test": "d"}, "train.jsonl | validation.jsonl"),
         (GLUE, {"train": ["d/test.jsonl", "d/train.jsonl"]}, "test.jsonl train.jsonl"),
         ("en/train/0.parquet en/dev/0.parquet", {"train": "d"}, "en/train/0.parquet"),
-        ("split=train/0.parquet split=test/0.parquet", {"train": "d"}, "split=train/0.parquet"),
+        ("split=train/0.parquet split=test/0.parquet", {"train": "d"}, "split=train"),
         ("all.csv Test.csv latest.csv", {"train": "d"}, "all.csv latest.csv"),
         ("a.csv b.csv", {"train": "d/*.csv", "test": "d/a.csv"}, "b.csv | a.csv"),
         ("10.csv 2.csv 1.tsv", {"train": ["d/*.csv", "d/1.tsv"]}, "2.csv 10.csv 1.tsv"),
@@ -97,6 +97,15 @@ def test_both_kinds_of_tables_keep_the_splits_of_a_dataset_apart(ending):
         "not read"
         in parse_table_for_loading(NamedColumns(train="d", targets="y")).metadata["columns"]
     )
+
+
+@pytest.mark.parametrize("options", [{}, {"filters": [["split", "=", "train"]]}])
+def test_a_folder_that_is_partitioned_by_split_keeps_its_other_columns(options):
+    columns = {"y": [0.5, 1.5, 2.5] * 10, "split": ["train", "train", "test"] * 10}
+    frame = pandas.DataFrame(columns | {"k": ["a", "b", "c"] * 10})
+    frame.to_parquet("d", partition_cols=["split", "k"])
+    config = NamedColumns(train="d", inputs=["k"], targets="y", options=options)
+    assert parse_table_for_loading(config).metadata["found"]["words"] == {"k": ["a", "b"]}
 
 
 def test_check_names_the_file_and_its_own_row():
