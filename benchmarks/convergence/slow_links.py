@@ -56,7 +56,7 @@ SLOWEST_RATE = "27mbit"
 OURS: dict[str, dict[str, Any]] = {
     "int4": {"exchange": Dense(wire_dtype="int4")},
     "ortholoco": {"sync": [OrthoLoCo()]},
-    # The rule of configs/research/shakespeare-slow-links.toml.
+    # The rule of configs/shakespeare-slow-links.toml.
     "slowmo": {"sync": [Average(every=32, wire_dtype="int4", outer=SlowMo(momentum=0.6))]},
 }
 

@@ -61,7 +61,7 @@ def test_the_index_of_configurations_lists_every_current_file():
     listed = re.findall(r"\]\(([\w/-]+\.toml)\)", (ROOT / "configs/README.md").read_text())
     files = [path.relative_to(ROOT / "configs") for path in ROOT.glob("configs/**/*.toml")]
     assert sorted(listed) == sorted(map(str, files))
-    assert len(list(ROOT.glob("configs/*.toml"))) <= 24
+    assert len(list(ROOT.glob("configs/*.toml"))) <= 25
 
 
 def test_the_index_of_benchmarks_lists_those_that_pages_name():
