@@ -297,6 +297,8 @@ _CALL_SIGNATURES = {
     "optimizer.group.kind": "parameters, lr=..., **args",
     "batch": "table, **args",
     "data.collate": "items",
+    "data.train": "",
+    "data.test": "",
     "evaluate.metrics": "outputs, targets",
     "lr.schedule": "epoch, epochs",
 }

@@ -114,7 +114,8 @@ class _ProtectedFiles:
     def add_settings(self, tree: dict[str, Any], bases: list[Path], owner: str) -> None:
         """Add the data and the pretrained model that a configuration names."""
         data = dict(tree.get("data", {}))
-        self._has_unknown_data |= ":" in data.pop("kind", "")  # a function may read any file
+        names = (data.pop("kind", ""), data.get("train"), data.get("test"))
+        self._has_unknown_data |= ":" in str(names)  # a function may read any file
         root = data.pop("root", "") or os.environ.get("HPCTRAIN_DATA", "")
         data_bases = [*bases, *(base / os.path.expanduser(root) for base in bases)]
         for key, value in data.items():

@@ -542,7 +542,7 @@ class TextTable(Source):
     kind: Literal["text_table"] = "text_table"
     """The dataset type."""
     train: str | Annotated[list[str], Field(min_length=1)]
-    """Training file, folder or pattern, or a list of them. CSV and JSONL may be .gz, .bz2, .xz."""
+    """Training files as for kind = "table", or a "module:function" that returns the rows."""
     test: str | list[str] = ""
     """Validation rows, as for `train`; by default a part of the training rows is held out."""
     test_fraction: float | None = Field(default=None, gt=0, lt=1)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from hpctrain.config_base import IMPORT_PATH_RE
 from hpctrain.data import config
 from hpctrain.data.dataset_registry import find_dataset_name_by_path
 from hpctrain.data.file_io import COMPRESSED, DataSearchPath, compressed_name_variants
@@ -53,6 +55,18 @@ def find_required_files(source: config.Source) -> dict[str, Path]:
                 "from several files. Join the files, or name one of them"
             )
     return files
+
+
+def list_row_functions(source: config.Source) -> dict[str, str]:
+    """Return each "module:function" that supplies a text table's rows, by "train" or "test"."""
+    root = DataSearchPath.resolve(source.root)
+    names = {key: getattr(source, key) for key in _SPLITS if isinstance(source, config.TextTable)}
+    return {
+        key: name
+        for key, name in names.items()
+        if isinstance(name, str) and re.match(IMPORT_PATH_RE, name)
+        if not root.first_existing_path(compressed_name_variants(name))  # a file such as v2:a.csv
+    }
 
 
 def describe_missing_data(source: config.Source, environment: Mapping[str, str]) -> str | None:
@@ -103,7 +117,7 @@ def _list_required_files(source: config.Source) -> dict[str, _RequiredFile]:
         value = getattr(source, key)
         if isinstance(value, list):
             names |= {f"{key}[{index}]": name for index, name in enumerate(value)}
-        elif value or key not in optional:
+        elif (value or key not in optional) and key not in list_row_functions(source):
             names[key] = value
     return {key: _describe_file(source, key, name) for key, name in names.items()}
 

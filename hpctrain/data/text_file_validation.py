@@ -7,7 +7,7 @@ from pathlib import Path
 
 from hpctrain.data.config import Libsvm, NamedColumns, Source, TextTable
 from hpctrain.data.file_io import DecompressingReader
-from hpctrain.data.required_files import find_required_files
+from hpctrain.data.required_files import find_required_files, list_row_functions
 from hpctrain.data.sources.chunked_text_reader import MAX_LINE_BYTES, iter_size_checked_chunks
 from hpctrain.data.sources.table_parts import find_tables
 from hpctrain.errors import BackendError, warn_user
@@ -31,6 +31,8 @@ def check_csv_and_libsvm_files(source: Source) -> str:
     """
     if not isinstance(source, NamedColumns | TextTable | Libsvm):
         return ""
+    if functions := list_row_functions(source):
+        return f"the rows; with --ranks 1, {' and '.join(functions.values())} is called"
     files = find_required_files(source) if isinstance(source, Libsvm) else find_tables(source)[0]
     # Reading also checks the size limits, which is all that is checked of LIBSVM files here.
     is_few = len(files) <= PREVIEW_FILES

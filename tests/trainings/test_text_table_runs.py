@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import shutil
 from pathlib import Path
 
@@ -12,8 +13,10 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 
 from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.config_base import find_external_functions
+from hpctrain.data.text_file_validation import check_csv_and_libsvm_files
 from hpctrain.data.text_table import source
-from hpctrain.errors import ConfigError, DataMismatchError
+from hpctrain.errors import ConfigError, DataError, DataMismatchError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -149,6 +152,48 @@ def test_data_as_people_have_them_train_like_a_plain_loop(form):
         optimizer.step()
     trained = type(plain).from_pretrained("run")
     torch.testing.assert_close(trained.state_dict(), plain.state_dict(), rtol=0, atol=2e-5)
+
+
+def yield_rows():
+    yield from map(json.loads, Path("lines.jsonl").read_text().splitlines())
+
+
+def return_frame():
+    import pandas
+
+    return pandas.DataFrame(yield_rows()).assign(unused=object())
+
+
+def shuffle_rows():
+    return random.sample([*yield_rows()], 40)
+
+
+def return_splits():
+    return {"train": [*yield_rows()]}
+
+
+def test_a_function_supplies_the_rows_as_a_file_does():
+    train(make_config("bert", test="lines.jsonl"), "file")
+    train(make_config("bert", train=f"{__name__}:yield_rows", test=f"{__name__}:return_frame"))
+    torch.testing.assert_close(weights("run"), weights("file"), rtol=0, atol=0)
+    with pytest.raises(DataError, match="return_splits\" gives 'train' as a row"):
+        train(make_config("bert", train=f"{__name__}:return_splits"), "other")
+    with pytest.raises(ConfigError, match=f"no column x in {__name__}:yield_rows, which has line"):
+        train(make_config("gpt", train=f"{__name__}:yield_rows", messages="x"), "other")
+
+
+def test_a_resume_compares_the_rows_of_a_function(tokenized):
+    config = make_config("bert", train=f"{__name__}:shuffle_rows")
+    assert "shuffle_rows" in check_csv_and_libsvm_files(load_config_from_dict(config).run.data)
+    [notice] = find_external_functions({"data": config["data"]}, Path())
+    assert notice.startswith("data.train = ")
+    train(config, ranks=2)
+    train(config | {"train": {"steps": 7}})
+    assert len(tokenized) == 1
+    table = Path("lines.jsonl")
+    table.write_text(table.read_text().replace("the king", "the kong"))
+    with pytest.raises(DataMismatchError, match="training tokens"):
+        train(config | {"train": {"steps": 8}})
 
 
 def test_a_resume_notices_a_change_of_the_training_split_only(tokenized):

@@ -19,6 +19,7 @@ from hpctrain.data.sources.table_parts import find_tables
 from hpctrain.data.sources.tokenizer import vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.text_table.encoder import TextEncoder
+from hpctrain.data.text_table.row_functions import call_row_functions
 from hpctrain.data.text_table.rows import iter_frames
 from hpctrain.data.text_table.samples import TextSamples, TokenRows
 from hpctrain.data.text_table.targets import Split, split_table
@@ -70,11 +71,13 @@ def load_text_table(
         files, unread = find_tables(config)
         stored = TextFormat(**run.fields) if run.fields else None
         tokenizer, form = prepare_tokenizer(config, model_kind, model_args, stored, run.pretrained)
-        key = compute_key(config, files, tokenizer, form) if run.tokens else ""
-        key += str(model_args.get("problem_type", ""))  # It decides how the targets are encoded.
-        kept = read_tokens(run.tokens, key, config.classes) if run.tokens else None
         source = _with_task_of_model(config, model_args)
-        tokens, facts = kept or tokenize_table(source, files, tokenizer, form)
+        with call_row_functions(config) as supplied:
+            files |= supplied
+            key = compute_key(config, files, tokenizer, form) if run.tokens else ""
+            key += str(model_args.get("problem_type", ""))  # It decides how targets are encoded.
+            kept = read_tokens(run.tokens, key, config.classes) if run.tokens else None
+            tokens, facts = kept or tokenize_table(source, files, tokenizer, form)
         if run.tokens and run.may_write and not kept:
             write_tokens(run.tokens, key, tokens, facts)
         if not stored:
