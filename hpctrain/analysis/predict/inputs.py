@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.data.array_dataset import normalize_images
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns
 from hpctrain.data.file_io import walk_following_links
+from hpctrain.data.file_patterns import list_matches
 from hpctrain.data.sources import categorical_columns as categorical
 from hpctrain.data.sources import image_folder, table_files, tabular
 from hpctrain.data.sources.categorical_columns import to_unicode_nfc
@@ -29,6 +30,7 @@ from hpctrain.data.sources.table_encoding import (
     iter_blocks,
     list_one_hot_columns,
 )
+from hpctrain.data.sources.table_parts import list_all_tables
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.runs.data_description import DataDescription
@@ -79,11 +81,23 @@ def read_inputs(model: TrainedModel, source: str, keep: Sequence[str] = ()) -> I
             "model"
         )
     path = Path(source).expanduser()
-    if not path.exists():
+    if not (path.exists() if isinstance(config, ImageFolder) else list_matches(path)):
         raise DataError(f"{path}: there is no such file or folder")
     if isinstance(config, ImageFolder):
         return _read_images(config, path, model.batch_size)
-    return _read_table(config, path, model.data, [*map(to_unicode_nfc, keep)])
+    kept = [*map(to_unicode_nfc, keep)]
+    return join_tables(path, lambda table: _read_table(config, table, model.data, kept))
+
+
+def join_tables(path: Path, read: Callable[[Path], Iterator[InputBatch]]) -> Iterator[InputBatch]:
+    """Yield the batches of each table of a file, folder or pattern, and number their rows on."""
+    last_row = 0
+    for table in list_all_tables(path):
+        rows_before = last_row
+        for batch in read(table):
+            keys = [rows_before + row for row in batch.keys]
+            last_row = max(keys, default=last_row)
+            yield replace(batch, keys=keys)
 
 
 def _read_array(model: TrainedModel, source: str) -> Iterator[InputBatch]:

@@ -11,10 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from hpctrain.analysis.predict.inputs import InputBatch, copy_columns
+from hpctrain.analysis.predict.inputs import InputBatch, copy_columns, join_tables
 from hpctrain.analysis.predict.trained_model import TrainedModel
 from hpctrain.config.toml_read import iter_strings
 from hpctrain.data.config import TextTable
+from hpctrain.data.file_patterns import list_matches
 from hpctrain.data.sources.csv_sniffer import choose_encoding
 from hpctrain.data.text_table import rows
 from hpctrain.data.text_table.encoder import TextEncoder
@@ -68,9 +69,22 @@ class TextPredictor:
         Raises:
             DataError: A column is missing, a cell is unusable, or a prompt is too long.
         """
-        config = self._config
-        if not path.exists():
+        if not list_matches(path):
             raise DataError(f"{path}: there is no such file or folder")
+        yield from join_tables(path, lambda table: self._read_file(table, keep))
+        if self._n_cut_texts:
+            warn_user(
+                f"warning: {self._n_cut_texts:,} of the texts were cut to "
+                f"{self._form.max_tokens:,} tokens, as in training"
+            )
+        if self._n_cut_answers:
+            warn_user(
+                f"warning: {self._n_cut_answers:,} of the answers were cut at the model's limit, "
+                f"or after {self._max_new_tokens:,} tokens; --max-new-tokens allows more"
+            )
+
+    def _read_file(self, path: Path, keep: Sequence[str]) -> Iterator[InputBatch]:
+        config = self._config
         if not keep and _holds_lines(path, config):
             if not config.inputs:  # Each line is a whole prompt.
                 columns = {"messages": "", "system": "", "prompt": config.input_columns[-1]}
@@ -82,16 +96,6 @@ class TextPredictor:
         for frame in frames:
             for start in range(0, len(frame), _WINDOW_ROWS):
                 yield self._encode(encoder, config, path, frame[start : start + _WINDOW_ROWS], keep)
-        if self._n_cut_texts:
-            warn_user(
-                f"warning: {self._n_cut_texts:,} of the texts were cut to "
-                f"{self._form.max_tokens:,} tokens, as in training"
-            )
-        if self._n_cut_answers:
-            warn_user(
-                f"warning: {self._n_cut_answers:,} of the answers were cut at the model's limit, "
-                f"or after {self._max_new_tokens:,} tokens; --max-new-tokens allows more"
-            )
 
     def _encode(
         self, encoder: TextEncoder, config: TextTable, path: Path, frame: Any, keep: Sequence[str]

@@ -40,6 +40,11 @@ def find_tables(config: _Table) -> tuple[dict[str, Path], str]:
     return files, f"not read, as another split: {join_truncated(unread)}" if unread else ""
 
 
+def list_all_tables(path: Path) -> list[Path]:
+    """Return the tables of a file, folder or pattern, whatever their split. Local."""
+    return _join_folder(path, _list_tables(path))
+
+
 def _list_files(path: Path) -> list[Path]:
     """Return a file itself, the matches of a pattern, or the files at any depth of a folder."""
     if is_pattern(path):

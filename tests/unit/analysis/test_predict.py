@@ -88,6 +88,14 @@ def test_regression_predictions_are_in_the_units_of_the_target(beams):
     assert np.sqrt(np.mean((found.sag - table.sag) ** 2)) == pytest.approx(result.results["rmse"])
 
 
+def test_a_pattern_of_tables_is_predicted_like_one_table(beams, tmp_path):
+    result, table = beams
+    table[:25].to_parquet(tmp_path / "2.parquet")
+    table[25:].to_parquet(tmp_path / "10.parquet")
+    expected = predict(result.folder, result.folder.parent / "test.csv")
+    pandas.testing.assert_frame_equal(predict(result.folder, tmp_path / "*.parquet"), expected)
+
+
 SAVED_AS = {
     "reordered.csv": lambda t, f: t[["load", "grade", "material", "length"]].to_csv(f),
     "excel.csv": lambda t, f: t.to_csv(f, sep=";", decimal=",", index=False, encoding="utf-8-sig"),

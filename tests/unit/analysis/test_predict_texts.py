@@ -101,6 +101,16 @@ def test_answers_are_those_of_the_pipeline(lora):
     assert lora or any(expected)
 
 
+def test_a_pattern_or_folder_is_predicted_like_one_file():
+    train("bert", steps=1)
+    Path("parts").mkdir()
+    write_jsonl("parts/2.jsonl", ROWS[:4])
+    write_jsonl("parts/10.jsonl", ROWS[4:])
+    expected = hpctrain.predict("run", "new.jsonl", keep=["id"])
+    for source in ("parts", "parts/*.jsonl"):
+        assert hpctrain.predict("run", source, keep=["id"]) == expected
+
+
 def test_prompts_are_built_as_in_training_whatever_the_encoding(monkeypatch):
     keys = {"prompt": ["line", "speaker"], "answer": "reply", "system": "price"}
     train("gpt", steps=1, **keys, system_prompt="Hi", options={"encoding": "cp1252"})
