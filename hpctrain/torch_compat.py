@@ -460,3 +460,8 @@ def has_readable_values(value: object) -> bool:
     if torch._C._len_torch_dispatch_stack():  # selective checkpointing records every operation
         return False
     return not (value.is_cuda and torch.cuda.is_current_stream_capturing())
+
+
+def has_onednn_bfloat16() -> bool:
+    """Return True if oneDNN multiplies bfloat16 matrices on this CPU, if only by emulation."""
+    return torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported()

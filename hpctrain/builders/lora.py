@@ -17,7 +17,7 @@ from hpctrain.data.spec import Spec
 from hpctrain.errors import BackendError, ConfigError
 from hpctrain.models import CustomModel
 from hpctrain.models.hugging_face import is_hf_model, list_new_parameters, switch_off_kv_cache
-from hpctrain.models.lora import add_lora, train_in_float32
+from hpctrain.models.lora import add_lora, merge_loaded_adapter, train_in_float32
 from hpctrain.models.lora_config import Lora
 from hpctrain.models.text_models import find_untrained_tokens
 from hpctrain.models.training_modes import switch_hf_models_to_training
@@ -68,6 +68,7 @@ def build_lora_model(
                 del args[key]
         config = config.model_copy(update={"args": args})
     model: Any = build_module(config, spec, is_new_run=run_folder is None)
+    merge_loaded_adapter(config, model)
     if not is_hf_model(model) or hasattr(model, "peft_config"):
         raise ConfigError(
             f"[lora] needs a model of transformers that has no adapter yet, and [model] gives "

@@ -6,14 +6,17 @@ import filecmp
 from functools import partial
 from pathlib import Path
 from shlex import quote
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from hpctrain.cli.arguments import Best, Checkpoint
 from hpctrain.cli.console_output import print_escaped, print_to_stderr
 from hpctrain.cli.fast_imports import importing_without_gc
-from hpctrain.errors import UsageError, WriteError
+from hpctrain.errors import ConfigError, UsageError, WriteError
+
+if TYPE_CHECKING:
+    from hpctrain.runs.saved_model import SavedModel
 
 
 def export(
@@ -23,11 +26,14 @@ def export(
         typer.Argument(
             metavar="FILE",
             help="Output file or folder. A folder gets model.safetensors, and for a Hugging Face "
-            "model what save_pretrained would write. Default: model.safetensors in the run "
-            "folder, or model-best.safetensors with --best.",
+            "model what save_pretrained would write, with an adapter merged into the weights. "
+            "Default: model.safetensors in the run folder, or model-best.safetensors with --best.",
         ),
     ] = None,
     best: Best = False,
+    adapter: Annotated[
+        bool, typer.Option("--adapter", help="Write only peft's adapter into the folder.")
+    ] = False,
 ) -> None:
     """Export a run's model as a safetensors file for plain PyTorch."""
     from hpctrain.runs.checkpoint import atomic_io, manifest
@@ -36,10 +42,11 @@ def export(
     # Hashing releases the GIL, so it overlaps with the import of torch.
     verified = None if best else run_in_background(lambda: manifest.find_checkpoint_at_path(run))
     with importing_without_gc():
+        from hpctrain.runs.adapter_files import ADAPTER_CONFIG_FILE, ADAPTER_MODEL_FILE
         from hpctrain.runs.best_model import find_best_model
-        from hpctrain.runs.hf_model_files import has_hf_config, write_hf_folder
+        from hpctrain.runs.hf_model_files import PRETRAINED_DIR, has_hf_config, write_hf_folder
         from hpctrain.runs.model_export import MODEL_FILE, export_model, read_model_for_export
-        from hpctrain.runs.status_text import read_last_step
+        from hpctrain.runs.status_text import is_custom_loop_run, read_last_step
 
     if verified is None:
         source, step = find_best_model(run)
@@ -59,13 +66,22 @@ def export(
     else:
         out = Path(name, MODEL_FILE) if names_folder else Path(name)
     as_folder = pretrained and out.name == MODEL_FILE
+    # A file that the user names, and the run's own, are for `load_state_dict`.
+    keeps_state_dict = not names_folder or out.parent.resolve() == run_folder.resolve()
+    has_adapter = (run_folder / PRETRAINED_DIR / ADAPTER_CONFIG_FILE).is_file()
+    if adapter and (keeps_state_dict or not has_adapter):
+        raise UsageError("--adapter needs a run that has trained one, and a new folder's name")
+    # Only a script knows how to build its model.
+    merges = has_adapter and not (adapter or keeps_state_dict or is_custom_loop_run(run_folder))
+    if has_adapter and not (merges or keeps_state_dict):
+        out = out.with_name(ADAPTER_MODEL_FILE)
     _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=is_newest)
     if is_newest:
         source, step = _find_newest_model(run_folder, source, checkpoint.step)
     try:
-        if as_folder:
-            # A file that the user names, and the run's own, are for `load_state_dict`.
-            keeps_state_dict = not names_folder or out.parent.resolve() == run_folder.resolve()
+        if merges:
+            _write_merged(run_folder, out.parent, read_model_for_export(source))
+        elif as_folder:
             tensors = read_model_for_export(source)
             write_hf_folder(run_folder, out.parent, tensors, keeps_state_dict=keeps_state_dict)
         else:
@@ -82,12 +98,32 @@ def export(
             f"is of step {step:,}: the exported model lacks the steps in between"
         )
     if as_folder:
-        print_escaped(f'from_pretrained("{out.parent}") loads it')
+        needs = ", with peft and the base model" if has_adapter and not merges else ""
+        print_escaped(f'from_pretrained("{out.parent}") loads it{needs}')
         return
     print_escaped(f'model.load_state_dict(safetensors.torch.load_file("{out}"))')
     if pretrained:
         command = f"hpctrain export {quote(str(run))} FOLDER{' --best' if best else ''}"
         print_escaped(f"for from_pretrained, name a folder: {command}")
+
+
+def _write_merged(run: Path, out: Path, weights: SavedModel) -> None:
+    """Write a configured run's model with its adapter merged, in float32 or float64."""
+    from hpctrain.analysis.predict.trained_model import load_trained_model
+    from hpctrain.config.loader import load_config
+    from hpctrain.models.hugging_face import is_hf_model
+    from hpctrain.models.lora import merge_adapter, widen_base
+    from hpctrain.runs.hf_model_files import write_merged_folder
+
+    config = load_config(run / "config.toml", needs_secrets=False).run
+    module = load_trained_model(run, config, weights).module
+    widen_base(module)  # bfloat16 would round small updates away
+    try:
+        if not is_hf_model(module):
+            raise ConfigError("the adapter's base is no model of transformers")
+        write_merged_folder(run, out, merge_adapter(module))
+    except ConfigError as error:
+        raise UsageError(f"{error}. With --adapter, the export is the adapter alone") from error
 
 
 def _is_folder_name(name: str, *, pretrained: bool) -> bool:

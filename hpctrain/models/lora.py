@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -13,7 +15,10 @@ from torch import Tensor, nn
 
 from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
+from hpctrain.models.config import CustomModel, ModelConfig
+from hpctrain.models.hugging_face import unwrap_peft
 from hpctrain.models.lora_config import Lora
+from hpctrain.params.frozen_base import find_frozen_base
 
 _TASK_TYPES = {
     "SequenceClassification": ("SEQ_CLS", "SEQUENCE_CLASSIFICATION"),
@@ -92,6 +97,85 @@ def train_in_float32(wrapped: Any) -> None:
     if (token_head := model.get_output_embeddings()) is not None:
         token_head.register_forward_hook(to_float32)
     wrapped.register_forward_pre_hook(partial(_cast_model_inputs, frozen), with_kwargs=True)
+
+
+def is_bfloat16_slow() -> bool:
+    """Return True if this CPU has no bfloat16 instructions that torch can use."""
+    cpu = Path("/proc/cpuinfo")
+    # oneDNN also supports bfloat16 by emulation, which is slower than float32.
+    return not (torch_compat.has_onednn_bfloat16() and cpu.exists() and "bf16" in cpu.read_text())
+
+
+def widen_base(module: nn.Module) -> None:
+    """Convert the bfloat16 base of a [lora] model to float32, which keeps its values and digest."""
+    if base := find_frozen_base(module):
+        state = module.state_dict()
+        base.widened = tuple(key for key in base.names if _is_bfloat16(state[key]))
+        if base.widened:
+            module.float()
+
+
+def merge_adapter(module: Any) -> Any:
+    """Merge peft's adapter into the weights, in place and in their dtype; return the plain model.
+
+    peft's `merge_and_unload` would change tied layers too, and exists only on its own wrapper.
+
+    Raises:
+        ConfigError: The adapter is no mere change of the weights.
+    """
+    model = unwrap_peft(module)
+    settings = next(iter(module.peft_config.values()))
+    seen = set()
+    for layer in model.modules():
+        for name, parameter in list(layer.named_parameters(recurse=False)):
+            if parameter in seen:  # it is tied, and an adapter may change only one of its layers
+                setattr(layer, name, copy.copy(parameter))
+                getattr(layer, name).data = parameter.data.clone()
+            seen.add(parameter)
+    try:
+        if settings.is_prompt_learning or getattr(settings, "layer_replication", None):
+            raise ValueError("it adds a prompt or layers")
+        if getattr(model, "is_quantized", False):
+            raise ValueError("its base is quantized")
+        _merge_layers(model)
+    except (RuntimeError, ValueError) as error:
+        raise ConfigError(f"the adapter cannot be merged into the weights: {error}") from error
+    del model.peft_config
+    model._hf_peft_config_loaded = False
+    for name, source in getattr(model, "all_tied_weights_keys", {}).items():
+        layer, _, attribute = name.rpartition(".")
+        if torch.equal(model.get_parameter(name), model.get_parameter(source)):
+            setattr(model.get_submodule(layer), attribute, model.get_parameter(source))
+        elif not model.config.is_encoder_decoder:  # T5 would take False for another architecture
+            model.config.tie_word_embeddings = False
+    return model
+
+
+def _merge_layers(parent: nn.Module) -> None:
+    layer: Any
+    for name, layer in parent.named_children():
+        if hasattr(layer, "unload_and_optionally_merge_module"):
+            setattr(parent, name, layer.unload_and_optionally_merge_module(True, False, None))
+        elif hasattr(layer, "base_layer"):
+            layer.merge()
+            setattr(parent, name, layer.get_base_layer())
+        else:
+            _merge_layers(layer)
+
+
+def merge_loaded_adapter(config: ModelConfig, model: Any, stored: Iterable[str] = ()) -> None:
+    """Merge the adapter that `from_pretrained` has loaded frozen, so that all weights can train.
+
+    `stored` names the tensors that will be loaded. If the adapter is among them, it stays.
+    """
+    is_loaded = isinstance(config, CustomModel) and config.uses_from_pretrained
+    has_adapter = is_loaded and vars(model).get("_hf_peft_config_loaded")
+    if has_adapter and not any(".base_layer." in name for name in stored):
+        merge_adapter(model).train()
+        with torch.device("meta"):  # some architectures freeze a table of positions
+            plain = type(model)(model.config)
+        for name, parameter in plain.named_parameters():
+            model.get_parameter(name).requires_grad_(parameter.requires_grad)
 
 
 def _own_parameters(layer: nn.Module) -> list[nn.Parameter]:

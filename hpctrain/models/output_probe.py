@@ -23,6 +23,7 @@ from hpctrain.errors import warn_user
 from hpctrain.models.compile_and_recompute import force_eager_mode
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs
 from hpctrain.models.module_snapshot import SnapshotError, preserve_module
+from hpctrain.params.frozen_base import find_frozen_base
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +77,8 @@ def record_probe(module: nn.Module, spec: Spec) -> OutputProbe | None:
     if spec.task == "language" and spec.input_shape > (_SHORT_CONTEXT,):
         shapes.insert(0, (_SHORT_CONTEXT, *spec.input_shape[1:]))
     tolerance = _CPU_TOLERANCE if _is_on_cpu(module) else _GPU_TOLERANCE
-    if any(parameter.dtype == torch.bfloat16 for parameter in module.parameters()):
+    base = find_frozen_base(module)
+    if (base and base.widened) or any(p.dtype == torch.bfloat16 for p in module.parameters()):
         tolerance = _BFLOAT16_TOLERANCE
     index_check = nullcontext() if _is_on_cpu(module) else _IndexCheck()
     for shape in shapes:

@@ -31,7 +31,8 @@ def load_pretrained_model(config: CustomModel, spec: Spec, *, is_new_run: bool =
     For a text table, the classes or targets that `spec` describes set the size of the head.
 
     Raises:
-        ConfigError: The method is missing or rejects the arguments, or the weights do not fit.
+        ConfigError: The method is missing or rejects the arguments, or the weights do not fit
+            or are quantized.
         DataError: The model's files are damaged, or not on this node and cannot be downloaded.
         BackendError: A library is not installed.
     """
@@ -51,9 +52,18 @@ def load_pretrained_model(config: CustomModel, spec: Spec, *, is_new_run: bool =
                 f"the data need {spec.n_outputs} output(s), not num_labels = {given}; remove it "
                 "from [model.args]. data.classes can list classes that the file lacks"
             )
-    return call_from_pretrained(
-        load, config.kind, args, is_new_run=is_new_run, replaces_head=has_table_targets
-    )
+    options = {"is_new_run": is_new_run, "replaces_head": has_table_targets}
+    model = call_from_pretrained(load, config.kind, args, **options)
+    if is_new_run and getattr(model, "is_quantized", False):
+        raise ConfigError(
+            "the pretrained model is quantized, and a run could neither resume nor load it. Remove "
+            "quantization_config from [model.args], or name a model whose files are not quantized"
+        )
+    is_rounded = vars(model).get("_hf_peft_config_loaded") and model.dtype.itemsize < 4
+    if is_rounded and args.keys().isdisjoint(("dtype", "torch_dtype")):
+        # The adapter will be merged, and half precision would round its small updates away.
+        return call_from_pretrained(load, config.kind, args | {"dtype": "float32"}, **options)
+    return model
 
 
 def check_tokenizer_is_named(module: nn.Module, data: Source, spec: Spec) -> None:

@@ -22,6 +22,12 @@ _LARGE_TARGETS = 10.0
 _ALIKE = 0.1
 """Rows of an output layer are alike below this fraction of a usual row's distance from the mean."""
 _CHUNK_ROWS = 4096
+_DECODING_RULES = (
+    "min_length", "min_new_tokens", "length_penalty", "exponential_decay_length_penalty",
+    "repetition_penalty", "encoder_repetition_penalty", "no_repeat_ngram_size",
+    "encoder_no_repeat_ngram_size", "num_beams", "early_stopping",
+)  # fmt: skip
+"""The settings of `generate` that favor answers by their length or their repetitions."""
 
 
 def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bool = False) -> None:
@@ -48,6 +54,7 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bo
             "the output layer is untrained and frozen. Train that layer, as with "
             'modules_to_save = ["lm_head"] in the settings of peft'
         )
+    drop_decoding_rules(model)
     job = samples.form.job
     if job == "classification":
         was_classifier = any("Classification" in name for name in model.config.architectures or ())
@@ -101,6 +108,12 @@ def find_untrained_tokens(head: Any, tokens: Sequence[int]) -> list[int]:
     for chunk in (*chunks, mean_D[None]):
         n_alike_K += (torch.cdist(rows_KD, chunk.float()) < radius).sum(1)
     return list(known_K[n_alike_K > 1].tolist())  # Each row is like itself.
+
+
+def drop_decoding_rules(model: Any) -> None:
+    """Let `generate` write the answers as they are learned, not as suited the pretrained model."""
+    if settings := getattr(model, "generation_config", None):
+        vars(settings).update(dict.fromkeys(_DECODING_RULES))
 
 
 def add_stop_tokens(model: Any, tokenizer: Any) -> None:

@@ -29,6 +29,8 @@ class FrozenBase:
     """The result of `hash_tensors` for the omitted keys."""
     is_from_copy: bool = False
     """True if the weights were read from the run's own copy."""
+    widened: tuple[str, ...] = ()
+    """The keys whose bfloat16 tensors this process holds in float32."""
 
     def hash_tensors(self, state: Mapping[str, Tensor]) -> str:
         """Return the SHA-256 of the names, types, shapes and values of the omitted tensors."""

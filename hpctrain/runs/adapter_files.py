@@ -7,23 +7,21 @@ import os
 import re
 import shutil
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import safe_open
 
 from hpctrain.errors import UsageError
 from hpctrain.models.hugging_face import list_new_parameters, package_of, unwrap_peft
 from hpctrain.params.dtensor import is_dtensor
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
-from hpctrain.runs.base_copy import BASE_WEIGHTS_FILE, export_base_copy
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
-from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.runs.model_export import write_model_safetensors
 from hpctrain.runs.run_folder import BASE_DIR
 from hpctrain.state import strip_wrapper_prefixes
 
@@ -31,7 +29,6 @@ ADAPTER_MODEL_FILE = "adapter_model.safetensors"
 ADAPTER_CONFIG_FILE = "adapter_config.json"
 ADAPTER_NAMES_FILE = "adapter_names.json"
 """Maps peft's name for each tensor of the adapter to its name in model.safetensors."""
-_MODEL_CONFIG_FILE = "config.json"
 
 
 def has_adapter(module: Any) -> bool:
@@ -90,15 +87,8 @@ def save_adapter_config(module: Any, folder: Path) -> None:
             f"{missing[0]}. List their layers in peft's modules_to_save, or load the whole model "
             "with hpctrain.load(RUN)"
         )
-    if find_frozen_base(module):
-        # With this config, transformers finds the base inside the folder, wherever that is moved.
-        config = json.loads((folder.parent / BASE_DIR / _MODEL_CONFIG_FILE).read_bytes())
-        config["transformers_weights"] = f"{BASE_DIR}/{BASE_WEIGHTS_FILE}"
-        if config.get("dtype") == "bfloat16":  # transformers would round the trained layers to it
-            config["dtype"] = "float32"
-        write_atomic(folder / _MODEL_CONFIG_FILE, json.dumps(config, indent=2).encode())
-        if generation_config := getattr(module, "generation_config", None):
-            generation_config.to_json_file(folder / "generation_config.json")
+    if generation_config := getattr(module, "generation_config", None):
+        generation_config.to_json_file(folder / "generation_config.json")
 
 
 @contextmanager
@@ -149,30 +139,22 @@ def _list_new_frozen_parameters(module: Any) -> list[str]:
     ]
 
 
-def export_adapter(saved: Path, out: Path) -> None:
-    """Write the run's adapter, if any, from the model.safetensors of an export folder.
+def export_adapter(saved: Path, out: Path, tensors: Mapping[str, torch.Tensor]) -> bytes:
+    """Write the tensors of a run's adapter into a folder, and return the adapter's config.
 
     Args:
         saved: The folder that `save_adapter_config` wrote.
         out: The export folder.
+        tensors: The model's `state_dict()`.
 
     Raises:
         OSError: The file cannot be written.
     """
-    names_file = saved / ADAPTER_NAMES_FILE
-    if names_file.is_file():
-        names = json.loads(names_file.read_bytes())
-        with safe_open(out / MODEL_FILE, "pt") as model:
-            tensors = {key: model.get_tensor(name) for key, name in names.items()}
-        write_model_safetensors(tensors, out / ADAPTER_MODEL_FILE)
-
-
-def place_base_beside_adapter(saved: Path, out: Path) -> bytes:
-    """Give an export folder the base of a [lora] run, and return an adapter config that names it.
-
-    The arguments and errors are those of `export_adapter`.
-    """
-    export_base_copy(saved.parent, out)
+    names = json.loads((saved / ADAPTER_NAMES_FILE).read_bytes())
+    # Tied layers share a tensor, which safetensors cannot store twice.
+    adapter = {key: tensors[name].clone() for key, name in names.items()}
+    write_model_safetensors(adapter, out / ADAPTER_MODEL_FILE)
     config = json.loads((saved / ADAPTER_CONFIG_FILE).read_bytes())
-    config["base_model_name_or_path"] = str((out / BASE_DIR).resolve())  # peft takes no other path
+    if (base := saved.with_name(BASE_DIR)).is_dir():
+        config["base_model_name_or_path"] = str(base.resolve())  # peft takes no other path
     return json.dumps(config, indent=2).encode()

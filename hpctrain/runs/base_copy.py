@@ -20,7 +20,7 @@ import safetensors.torch
 from safetensors import SafetensorError
 from torch import Tensor
 
-from hpctrain.atomic_file import fsync, replace_atomically
+from hpctrain.atomic_file import fsync
 from hpctrain.errors import DataError
 from hpctrain.params.frozen_base import FrozenBase, find_frozen_base
 from hpctrain.params.module_state import unwrapped_state_dict
@@ -51,12 +51,14 @@ def save_base_copy(run_folder: Path, module: Any) -> None:
     folder = run_folder / BASE_DIR
     partial = run_folder / f"{BASE_DIR}.tmp"
     state = unwrapped_state_dict(module)
+    state |= {key: state[key].bfloat16() for key in base.widened}
     tensors = {name: state[key].detach() for key, name in base.names.items()}
+    description = {key: value for key, value in asdict(base).items() if key != "widened"}
     shutil.rmtree(partial, ignore_errors=True)
     try:
         with warn_if_slow(f"writing {folder}"):
             _save_pretrained(module.get_base_model(), tensors, partial)
-            (partial / _DESCRIPTION_FILE).write_text(json.dumps(asdict(base)), "utf-8")
+            (partial / _DESCRIPTION_FILE).write_text(json.dumps(description), "utf-8")
             for file in partial.glob("*config.json"):  # it holds the arguments that made its object
                 text = redact_given_secrets(file.read_text("utf-8"), keep_words=True)
                 file.write_text(text, "utf-8")
@@ -127,19 +129,3 @@ def read_base_tensors(run_folder: Path, digest: str) -> dict[str, Tensor]:
         "hold only the adapter. Delete what is left of it, and `hpctrain train --resume "
         f"{quote(str(run_folder))}` copies the pretrained model again"
     )
-
-
-def export_base_copy(run_folder: Path, out: Path) -> None:
-    """Copy the run's base into an export folder, unless that is the run folder.
-
-    With hard links, a program that overwrites the export would damage the run.
-
-    Raises:
-        OSError: A file cannot be written.
-    """
-    if out.samefile(run_folder):
-        return
-    (out / BASE_DIR).mkdir(exist_ok=True)
-    for file in (run_folder / BASE_DIR).iterdir():
-        with replace_atomically(out / BASE_DIR / file.name) as temporary:
-            shutil.copyfile(file, temporary)

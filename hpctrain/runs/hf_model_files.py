@@ -10,6 +10,7 @@ import copy
 import json
 import os
 import shutil
+import tempfile
 from collections.abc import Iterable
 from importlib import import_module
 from pathlib import Path
@@ -26,7 +27,6 @@ from hpctrain.runs.adapter_files import (
     ADAPTER_NAMES_FILE,
     export_adapter,
     has_adapter,
-    place_base_beside_adapter,
     save_adapter_config,
 )
 from hpctrain.runs.checkpoint.atomic_io import (
@@ -36,6 +36,7 @@ from hpctrain.runs.checkpoint.atomic_io import (
     write_error_class,
 )
 from hpctrain.runs.model_export import MODEL_FILE, write_model_safetensors
+from hpctrain.runs.run_folder import BASE_DIR
 from hpctrain.runs.saved_model import SavedModel
 
 PRETRAINED_DIR = "pretrained"
@@ -47,7 +48,7 @@ them. config.json then directs `from_pretrained` to this file.
 _CONFIG_FILE = "config.json"
 _CONFIG_FILES = (_CONFIG_FILE, ADAPTER_CONFIG_FILE)
 """A folder has only one of these files. With both, transformers would load model.safetensors as the
-adapter's base model. The exception is [lora], whose config.json names the file of the base.
+adapter's base model. Without peft, it would ignore the adapter.
 """
 _PUBLISHED_NAMES_FILE = "published_names.json"
 """Holds the result of `map_published_names`."""
@@ -85,14 +86,14 @@ def save_hf_files(run_folder: Path, module: Any, preprocessors: Iterable[Any]) -
             raise UsageError(f"{file} is in the folder that the run replaces; move it elsewhere")
     partial = run_folder / f"{PRETRAINED_DIR}.tmp"
     try:
-        if has_adapter(module):
+        if is_adapter := has_adapter(module):
             save_adapter_config(module, partial)
         else:
             _save_model_config(module, partial)
         for preprocessor in preprocessors:
             preprocessor.save_pretrained(partial)
         if getattr(module, "main_input_name", "") == "input_ids":
-            _require_tokenizer_files(partial)
+            _require_tokenizer_files(partial, run_folder / BASE_DIR if is_adapter else partial)
         for file in partial.rglob("*config.json"):  # it holds the arguments that made its object
             file.write_text(redact_given_secrets(file.read_text("utf-8"), keep_words=True), "utf-8")
         shutil.rmtree(run_folder / PRETRAINED_DIR, ignore_errors=True)
@@ -126,13 +127,13 @@ def _save_model_config(module: Any, folder: Path) -> None:
     write_atomic(folder / _PUBLISHED_NAMES_FILE, json.dumps(map_published_names(module)).encode())
 
 
-def _require_tokenizer_files(folder: Path) -> None:
+def _require_tokenizer_files(folder: Path, config_folder: Path) -> None:
     """Let transformers refuse to load a tokenizer from a folder that has none.
 
     An architecture's own class would silently make one in which every word is unknown. A tokenizer
     that is saved into the folder later names its own class, which comes first.
     """
-    config = folder / _CONFIG_FILE
+    config = config_folder / _CONFIG_FILE
     if config.is_file() and not (folder / "tokenizer_config.json").is_file():
         entries = json.loads(config.read_bytes()) | {"tokenizer_class": "PreTrainedTokenizerFast"}
         config.write_text(f"{json.dumps(entries, indent=2)}\n", "utf-8")
@@ -147,6 +148,8 @@ def list_hf_files(run_folder: Path) -> list[Path]:
         if file.is_file() and file.name not in (ADAPTER_NAMES_FILE, _PUBLISHED_NAMES_FILE)
         if ".safetensors" not in file.name  # a script may have saved earlier weights there
     ]
+    if Path(ADAPTER_CONFIG_FILE) in files:  # see `_CONFIG_FILES`
+        files = [file for file in files if str(file) != _CONFIG_FILE]
     return sorted(files, key=lambda file: (str(file) in _CONFIG_FILES, file))
 
 
@@ -160,7 +163,8 @@ def write_hf_folder(
         out: The folder to write, which may be the run folder.
         tensors: The model's `state_dict()`.
         keeps_state_dict: If True, model.safetensors holds `tensors` for `load_state_dict`, and
-            `PUBLISHED_MODEL_FILE` is added if the published tensors are not among them.
+            `PUBLISHED_MODEL_FILE` is added if the published tensors are not among them. If False,
+            an adapter is written alone.
         module: The model, if it exists in this process.
 
     Raises:
@@ -177,7 +181,8 @@ def write_hf_folder(
     published = tensors if is_adapter else _publish_tensors(saved, tensors, module)
     is_converted = any(tensors.get(name) is not tensor for name, tensor in published.items())
     out.mkdir(parents=True, exist_ok=True)
-    write_model_safetensors(tensors if keeps_state_dict else published, out / MODEL_FILE)
+    if keeps_state_dict or not is_adapter:
+        write_model_safetensors(tensors if keeps_state_dict else published, out / MODEL_FILE)
     # Until the config is written again, a folder with a mix of old and new files does not load.
     remove_hf_config(run_folder, out)
     if keeps_state_dict and is_converted:
@@ -186,12 +191,32 @@ def write_hf_folder(
         contents[config] = f"{json.dumps(entries, indent=2)}\n".encode()
     else:
         (out / PUBLISHED_MODEL_FILE).unlink(missing_ok=True)
-    export_adapter(saved, out)
-    if is_adapter and config in contents:
-        contents[adapter_config] = place_base_beside_adapter(saved, out)
+    if is_adapter:
+        if (run_folder / BASE_DIR).is_dir():  # a pipeline takes an adapter's tokenizer from there
+            del contents[adapter_config]
+            _write_files(run_folder / BASE_DIR, contents)
+        contents[adapter_config] = export_adapter(saved, out, tensors)
+    _write_files(out, contents)
+
+
+def write_merged_folder(run_folder: Path, out: Path, model: Any) -> None:
+    """Like `write_hf_folder`, for the model into which a run's adapter has been merged."""
+    with tempfile.TemporaryDirectory() as plain_run:
+        saved = Path(plain_run, PRETRAINED_DIR)
+        _save_model_config(model, saved)
+        names = [name for name in list_hf_files(run_folder) if str(name) != ADAPTER_CONFIG_FILE]
+        own = run_folder / PRETRAINED_DIR
+        _write_files(saved, {name: (own / name).read_bytes() for name in names})
+        if model.main_input_name == "input_ids":
+            _require_tokenizer_files(saved, saved)
+        tensors = SavedModel(model.state_dict())
+        write_hf_folder(saved.parent, out, tensors, keeps_state_dict=False, module=model)
+
+
+def _write_files(folder: Path, contents: dict[Path, bytes]) -> None:
     for name, content in contents.items():
-        (out / name).parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(out / name, content)
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(folder / name, content)
 
 
 def remove_hf_config(run_folder: Path, out: Path) -> None:

@@ -45,6 +45,7 @@ from hpctrain.models import CustomModel
 from hpctrain.models.compile_and_recompute import compile_layers, enable_activation_checkpoints
 from hpctrain.models.hugging_face import find_hf_models, set_class_names
 from hpctrain.models.image_preprocessing import find_image_preprocessing
+from hpctrain.models.lora import is_bfloat16_slow, merge_loaded_adapter, widen_base
 from hpctrain.models.loss import check_class_labels
 from hpctrain.models.named_data import describe_wrong_pairs, pass_items_by_name, watch_wrapped_model
 from hpctrain.models.pretrained import check_causality, check_tokenizer_is_named
@@ -431,6 +432,7 @@ def build_model(
     rng.seed_for_model_init()
     dtype = torch.float64 if run.train.dtype == "float64" else torch.float32
     stored = load_checkpoint_scalars(checkpoint) if checkpoint else {}
+    order = saved_order(stored.get("model", State()))
     start_summary = ""
     if run.lora:
         run_folder = find_enclosing_run_folder(checkpoint) if checkpoint else None
@@ -438,6 +440,7 @@ def build_model(
         module, start_summary = build_lora_model(run, data.spec, run_folder, answer_tokens)
     else:
         module = build_module(run.model, data.spec, is_new_run=not checkpoint)
+        merge_loaded_adapter(run.model, module, order)
     if not checkpoint:
         if isinstance(run.model, CustomModel) and not run.model.uses_from_pretrained:
             check_causality(module, run.data, data.spec)
@@ -458,7 +461,6 @@ def build_model(
     if device.type == "cuda" and not checkpoint and _may_choose_memory_format(run, module):
         prefer_channels_last(module, data.spec.input_shape)
     module = cast_module(module, device, dtype)
-    order = saved_order(stored.get("model", State()))
     flat = FlatModel(module, run.exchange.comes_last, allows_complex=True, order=order)
     if not checkpoint and run.model.start:
         if not run.lora:
@@ -469,6 +471,9 @@ def build_model(
         if comm.rank == 0:
             warn_user(start_summary)
     flat.broadcast(comm)
+    may_widen = run.lora and device.type == "cpu" and run.train.precision != "bfloat16"
+    if may_widen and any(comm.allgather_json(is_bfloat16_slow())):
+        widen_base(flat.module)
     if run.train.recompute:
         enable_activation_checkpoints(flat.module)
     if run.train.compile:

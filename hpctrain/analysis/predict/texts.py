@@ -18,12 +18,13 @@ from hpctrain.data.config import TextTable
 from hpctrain.data.file_patterns import list_matches
 from hpctrain.data.sources.csv_sniffer import choose_encoding
 from hpctrain.data.text_table import rows
+from hpctrain.data.text_table.chat import ChatRenderer
 from hpctrain.data.text_table.encoder import TextEncoder
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.data.text_table.text_format import NO_LIMIT, TextFormat, prepare_tokenizer
 from hpctrain.errors import ConfigError, DataError, UsageError, warn_user
 from hpctrain.models.hugging_face import unwrap_peft
-from hpctrain.models.text_models import add_stop_tokens
+from hpctrain.models.text_models import add_stop_tokens, drop_decoding_rules
 from hpctrain.runs.hf_model_files import PRETRAINED_DIR
 
 DEFAULT_NEW_TOKENS = 256
@@ -58,8 +59,11 @@ class TextPredictor:
                 f"{type(self._module).__name__} has no method generate, so it cannot write "
                 "answers; in Python, hpctrain.load(RUN) returns the model"
             )
+        drop_decoding_rules(self._module)
+        self._lead = ""
         if self._form.job == "chat":
             add_stop_tokens(unwrap_peft(self._module), self._tokenizer)
+            self._lead = ChatRenderer(self._tokenizer).lead.strip()
         self._n_cut_texts = 0
         self._n_cut_answers = 0
 
@@ -141,6 +145,11 @@ class TextPredictor:
         """Return the answers (B,) as texts. Nothing is sampled, so they are always the same."""
         answers_B = np.full(len(batch.keys), "", object)
         stop_tokens = np.ravel(self._module.generation_config.eos_token_id).tolist()
+        # Other special tokens, such as <think> or T5's sentinels, are a part of the answer.
+        frame = {self._form.pad_token_id}
+        if self._form.job == "text_to_text":  # a start token or the code of the language
+            frame.update(self._tokenizer(text_target="")["input_ids"])
+            frame.add(self._module.generation_config.forced_bos_token_id)
         for positions, inputs, n_new in self._iter_passes(batch, device):
             outputs = self._module.generate(
                 **inputs,
@@ -155,8 +164,8 @@ class TextPredictor:
             for position, ids in zip(positions, outputs[:, start:].tolist(), strict=True):
                 end = next((n for n, token in enumerate(ids) if token in stop_tokens), None)
                 self._n_cut_answers += end is None
-                text = self._tokenizer.decode(ids[:end], skip_special_tokens=True)
-                answers_B[position] = text.strip()
+                text = self._tokenizer.decode([token for token in ids[:end] if token not in frame])
+                answers_B[position] = text.strip().removeprefix(self._lead).lstrip()
         return answers_B
 
     def _iter_passes(

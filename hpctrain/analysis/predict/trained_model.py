@@ -20,6 +20,7 @@ from hpctrain.data.shared_rng import GLOBAL_RNGS
 from hpctrain.errors import DataError, UsageError, warn_user
 from hpctrain.models.config import CustomModel, ModelConfig
 from hpctrain.models.hugging_face import set_class_names
+from hpctrain.models.lora import is_bfloat16_slow, merge_loaded_adapter, widen_base
 from hpctrain.models.module_snapshot import SnapshotError, preserve_generators
 from hpctrain.models.output_probe import OutputProbe
 from hpctrain.params.complex_tensors import cast_module
@@ -70,7 +71,10 @@ def load(
     """
     folder = check_configured_run(Path(run).expanduser())
     config = load_config(folder / "config.toml", needs_secrets=False).run
-    return load_trained_model(folder, config, weights, check=check).module
+    module = load_trained_model(folder, config, weights, check=check).module
+    if is_bfloat16_slow():
+        widen_base(module)
+    return module
 
 
 def check_configured_run(folder: Path) -> Path:
@@ -89,12 +93,14 @@ def check_configured_run(folder: Path) -> Path:
     return folder
 
 
-def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = True) -> TrainedModel:
-    """Build the model as training did, and load the "last" or "best" weights.
+def load_trained_model(
+    folder: Path, run: Run, weights: str | SavedModel, *, check: bool = True
+) -> TrainedModel:
+    """Build the model as training did, and load the "last", the "best" or the given weights.
 
     The caller's random number generators are left unchanged. `check` is described in `load`.
     """
-    saved = _read_weights(folder, weights)
+    saved = weights if isinstance(weights, SavedModel) else _read_weights(folder, weights)
     run = with_saved_class_labels(run, folder)
     with preserve_generators():
         data = read_data_description(folder) or _describe_training_data(folder, run)
@@ -106,6 +112,7 @@ def load_trained_model(folder: Path, run: Run, weights: str, *, check: bool = Tr
             )
         else:
             module = build_module(_without_hub(run, folder), data.spec, is_new_run=False)
+            merge_loaded_adapter(run.model, module, saved)
         set_class_names(module, data.classes)
         module = cast_module(module, torch.device("cpu"), getattr(torch, run.train.dtype))
         missing = load_saved_state(folder, module, saved)

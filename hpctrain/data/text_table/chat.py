@@ -39,7 +39,7 @@ class ChatRenderer:
         prompt = self.render_prompt(question)
         [trial] = self._render([[*question, {"role": "assistant", "content": _OPEN}]])
         head, _, tail = trial.partition(_OPEN)
-        self._lead = head[len(commonprefix([prompt, head])) :]
+        self.lead = head[len(commonprefix([prompt, head])) :]
         """What the template writes between the generation prompt and an answer."""
         added = tokenizer.added_tokens_decoder.values()
         specials = {*tokenizer.all_special_tokens, *(t.content for t in added if t.special)}
@@ -77,7 +77,7 @@ class ChatRenderer:
         """
         answers = [message for message in messages if message["role"] == "assistant"]
         pieces = _MARKS.split(marked)
-        if self._lead.strip() or len(pieces) != 2 * len(answers) + 1:
+        if self.lead.strip() or len(pieces) != 2 * len(answers) + 1:
             return None
         text = "".join(pieces)
         spans = []
@@ -88,7 +88,7 @@ class ChatRenderer:
             start = end + len(before)
             end = start + len(inside)
             ending = self._after_answer.match(text, end)
-            lead = len(self._lead) if before.endswith(self._lead) else 0
+            lead = len(self.lead) if before.endswith(self.lead) else 0
             spans.append((start - lead, ending.end() if ending else end))
         return text, spans
 

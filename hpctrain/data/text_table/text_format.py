@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
@@ -131,6 +133,9 @@ def _load_model_config(tokenizer_name: str | None, model_args: Mapping[str, Any]
     # These arguments concern only the weights. The configuration would reject some of their values.
     left_out = ("dtype", "torch_dtype", "quantization_config")
     arguments = {key: value for key, value in model_args.items() if key not in left_out}
+    with suppress(OSError, KeyError):  # The folder of an adapter names that of its base.
+        adapter = json.loads(Path(arguments[_NAME], "adapter_config.json").read_bytes())
+        arguments[_NAME] = adapter["base_model_name_or_path"]
     try:
         return load(**{_NAME: tokenizer_name, "trust_remote_code": False} | arguments)
     except Exception:  # noqa: BLE001 - each configuration class raises its own error types

@@ -148,6 +148,30 @@ def test_texts_of_t5_are_those_of_generate(lora):
     assert lora or any(expected)
 
 
+@pytest.mark.parametrize("name", ["gpt", "t5"])
+def test_an_answer_keeps_its_length_its_repetitions_and_its_special_tokens(name):
+    import transformers
+
+    settings = transformers.GenerationConfig.from_pretrained(name)
+    rules = {"min_length": 60, "no_repeat_ngram_size": 1, "repetition_penalty": 9.0}
+    settings.update(**rules, forced_eos_token_id=2)
+    settings.save_pretrained(name)
+    tokenizer = make_tokenizer("<|start|> $A <|end|>", pad_token="<|pad|>")  # as BART's
+    tokenizer.add_special_tokens({"additional_special_tokens": ["#"]})
+    if name == "gpt":  # it writes a special token before each answer
+        tokenizer.chat_template = CHATML.replace("\n{{ m.content", "\n<|start|>{{ m.content")
+    tokenizer.save_pretrained(name)
+    answer = "a#bb"
+    write_jsonl("lines.jsonl", [{"line": "I", "reply": answer}] * 10)
+    train(name, steps=100)
+    exported = transformers.GenerationConfig.from_pretrained("exported")
+    assert not any(getattr(exported, rule) for rule in rules)
+    assert exported.forced_eos_token_id == 2
+    settings.save_pretrained("run")  # as a run of 0.12.0 has them
+    Path("new.txt").write_text("I")
+    assert hpctrain.predict("run", "new.txt")[0]["reply"] == answer
+
+
 def test_every_file_format_gives_the_same_rows():
     import pandas
 

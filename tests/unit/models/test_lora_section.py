@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from pathlib import Path
 
@@ -11,18 +12,21 @@ import torch
 
 import hpctrain
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
+from hpctrain.analysis.memory_estimate import estimate_rank_memory
 from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.analysis.plan.workload import complete_workload
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.params.frozen_base import find_frozen_base
+from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
 from hpctrain.runs.saved_model import SavedModel
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
+from hpctrain.units import format_bytes
 from tests.support.tiny_pretrained import WORDS, save_tiny_model
 
 pytestmark = [pytest.mark.frameworks("transformers", "peft"), pytest.mark.slow]
@@ -69,6 +73,12 @@ def folder(files, tmp_path, monkeypatch):
     monkeypatch.chdir(shutil.copytree(files, tmp_path / "work"))
     monkeypatch.delenv("HPCTRAIN_DATA", raising=False)
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
+    set_cpu(monkeypatch, has_bfloat16=True)
+
+
+def set_cpu(monkeypatch, *, has_bfloat16):
+    for module in "trainer.trainer_builder", "analysis.predict.trained_model":
+        monkeypatch.setattr(f"hpctrain.{module}.is_bfloat16_slow", lambda: not has_bfloat16)
 
 
 def on_ranks(ranks, body):
@@ -165,7 +175,7 @@ def test_an_export_and_a_run_cannot_damage_each_other():
             file.unlink()
     assert run_command_line(["export", "run", "unfinished"]) != 0
     assert run_command_line(["export", "run", "exported"]) == 0
-    for file in Path("exported/lora_base").iterdir():
+    for file in Path("exported").iterdir():
         file.write_bytes(b"overwritten")
     hpctrain.load("run", weights="best")
 
@@ -213,8 +223,10 @@ def test_a_run_and_its_adapter_outlive_the_source(lora):
     )
 
     assert run_command_line(["export", "run", "exported"]) == 0
+    assert run_command_line(["export", "run", "adapter", "--adapter"]) == 0
+    assert [file.name for file in Path("adapter").rglob("*.safetensors")] == [ADAPTER_MODEL_FILE]
+    assert_adapter_loads("adapter", "SequenceClassification", trained)
     shutil.rmtree("run")
-    assert_adapter_loads("exported", "SequenceClassification", trained)
     Path("exported").rename("moved")
     classify = transformers.pipeline("text-classification", "moved", device="cpu", top_k=None)
     scores = {row["label"]: row["score"] for row in classify(" ".join(WORDS[1:9]))[0]}
@@ -314,6 +326,9 @@ def test_the_adapter_of_a_model_function_has_the_frozen_pooler_that_the_base_lac
     model = hpctrain.load("run")
     assert find_frozen_base(model) is None
     assert_adapter_loads("run", "SequenceClassification", model)
+    assert run_command_line(["export", "run", "exported"]) == 0
+    merged = load_without_peft("exported", "SequenceClassification")
+    torch.testing.assert_close(merged(TOKENS).logits, model(TOKENS).logits)
 
 
 def test_a_run_whose_checkpoints_are_behind_a_link_finds_its_base(tmp_path):
@@ -324,5 +339,117 @@ def test_a_run_whose_checkpoints_are_behind_a_link_finds_its_base(tmp_path):
     shutil.rmtree("gpt")
     train(steps=4)
     assert_same_weights("whole", "run")
-    assert run_command_line(["export", "run", "export"]) == 0
-    assert_same_weights("whole", "export")
+    for run in "whole", "run":
+        assert run_command_line(["export", run, f"{run}-export"]) == 0
+    assert_same_weights("whole-export", "run-export")
+
+
+def load_without_peft(folder, task="CausalLM"):
+    import transformers
+
+    with pytest.MonkeyPatch.context() as patch:
+        for module in "models.auto.auto_factory", "integrations.peft":
+            patch.setattr(f"transformers.{module}.is_peft_available", lambda: False)
+        return getattr(transformers, f"AutoModelFor{task}").from_pretrained(folder)
+
+
+@pytest.mark.parametrize(
+    ("lora", "is_tied"),
+    [
+        ({"modules_to_save": ["ln_f"]}, True),
+        ({"trainable_token_indices": [3, 4]}, True),
+        ({"target_modules": ["c_attn", "lm_head"]}, False),
+        ({"modules_to_save": ["lm_head"]}, False),
+    ],
+    ids=["plain", "tokens", "adapted-head", "trained-head"],
+)
+@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+def test_an_export_and_a_second_training_begin_with_the_trained_model(lora, is_tied):
+    train(lora=lora, lr={"base": 1e-3})  # bfloat16 would round much of this away
+    expected = hpctrain.load("run").float()(TOKENS).logits
+    with pytest.raises(ValueError, match="model_type"):
+        load_without_peft("run")
+    assert run_command_line(["export", "run", "exported"]) == 0
+    train(pretrained("CausalLM", "run"), out="second", lora=None, lr={"base": 1e-30})
+    shutil.rmtree("run")
+    shutil.rmtree("gpt")
+    for folder in "exported", "second":
+        model = load_without_peft(folder)
+        torch.testing.assert_close(model(TOKENS).logits, expected, atol=1e-6, rtol=1e-5)
+        assert model.config.tie_word_embeddings == is_tied
+        assert (model.lm_head.weight is model.transformer.wte.weight) == is_tied
+
+
+@pytest.mark.parametrize("lora", [None, {"r": 3}], ids=["whole", "lora"])
+def test_a_second_training_changes_the_body_and_resumes(lora):
+    train(BERT, LABELED, out="first")
+    second = pretrained("SequenceClassification", "first")
+    train(second, LABELED, out="still", lora=lora, lr={"base": 1e-30})
+    for out, steps in ("whole", 4), ("run", 2), ("run", 4):
+        train(second, LABELED, out=out, steps=steps, lora=lora)
+    assert_same_weights("run", "whole")
+    first, still, trained = (
+        hpctrain.load(run)(TOKENS, output_hidden_states=True) for run in ("first", "still", "run")
+    )
+    torch.testing.assert_close(still.logits, first.logits)
+    assert (trained.hidden_states[-1] - first.hidden_states[-1]).abs().max() > 0.01
+    assert json.loads(Path("run/data_spec.json").read_text())["fields"]["model_classes"] == SPEAKERS
+
+
+def test_a_run_that_began_with_a_frozen_adapter_keeps_it(monkeypatch):
+    train(BERT, LABELED, out="first")
+    second = pretrained("SequenceClassification", "first")
+    with monkeypatch.context() as patch:
+        patch.setattr("hpctrain.trainer.trainer_builder.merge_loaded_adapter", lambda *_: None)
+        train(second, LABELED, lora=None)
+    assert train(second, LABELED, steps=3, lora=None).step == 3
+    assert hpctrain.load("run").peft_config
+
+
+def test_a_pipeline_takes_a_run_whose_saved_config_names_the_base():
+    import transformers
+
+    train(BERT, LABELED)
+    config = json.loads(Path("run/lora_base/config.json").read_text())
+    for folder in "run", "run/pretrained":  # as up to 0.12.0
+        entries = config | {"transformers_weights": "lora_base/model.safetensors"}
+        Path(folder, "config.json").write_text(json.dumps(entries))
+    Path("run").rename("moved")
+    assert run_command_line(["export", "moved", "exported"]) == 0
+    assert run_command_line(["export", "moved"]) == 0
+    assert not Path("moved/config.json").exists()
+    expected = hpctrain.load("moved")(TOKENS).logits.softmax(1).max().item()
+    for folder in "moved", "exported":
+        classify = transformers.pipeline("text-classification", folder, device="cpu")
+        assert classify(" ".join(WORDS[1:9]))[0]["score"] == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|lora_bias)")
+def test_an_adapter_that_cannot_be_merged_is_exported_on_request(capsys):
+    train(lora={"lora_bias": True, "target_modules": ["lm_head"]})  # the layer has no bias
+    assert run_command_line(["export", "run", "exported"]) != 0
+    assert "--adapter" in capsys.readouterr().err
+    assert run_command_line(["export", "run", "--adapter"]) != 0
+    assert run_command_line(["export", "run", "exported", "--adapter"]) == 0
+
+
+def test_a_quantized_base_is_refused_at_the_start(monkeypatch):
+    monkeypatch.setattr("transformers.GPT2LMHeadModel.is_quantized", True, raising=False)
+    with pytest.raises(ConfigError, match="is quantized"):
+        train()
+
+
+def test_a_cpu_without_bfloat16_computes_in_float32_and_a_run_moves_between_cpus(monkeypatch):
+    reports = []
+    for steps, has_bfloat16 in enumerate([False, True, False], 1):
+        set_cpu(monkeypatch, has_bfloat16=has_bfloat16)
+        assert train(steps=steps).step == steps
+        reports.append(estimate_rank_memory(load_config("run/config.toml"), 1)[0])
+    assert {p.dtype for p in hpctrain.load("run").parameters()} == {torch.float32}
+    for file, dtype in ("lora_base/model", torch.bfloat16), ("model", torch.float32):
+        tensors = safetensors.torch.load_file(f"run/{file}.safetensors")
+        assert {tensor.dtype for tensor in tensors.values()} == {dtype}
+    size = sum(p.nbytes for p in hpctrain.load("run").parameters())
+    counted = [f"parameters {format_bytes(size)}" in report for report in reports]
+    assert counted == [True, False, True]
+    assert SavedModel.read(Path("run/model.safetensors")).probe.tolerance > 0.1

@@ -371,3 +371,7 @@ def test_the_step_hooks_of_an_optimizer_are_counted():
     optimizer.register_step_pre_hook(lambda *_: None)
     optimizer.register_step_post_hook(lambda *_: None)
     assert compat.count_step_hooks(optimizer) == 2
+
+
+def test_onednn_says_whether_it_has_bfloat16():
+    assert compat.has_onednn_bfloat16() in (True, False)
