@@ -116,9 +116,9 @@ def _write_merged(run: Path, out: Path, weights: SavedModel) -> None:
     from hpctrain.runs.hf_model_files import write_merged_folder
 
     config = load_config(run / "config.toml", needs_secrets=False).run
-    module = load_trained_model(run, config, weights).module
-    widen_base(module)  # bfloat16 would round small updates away
     try:
+        module = load_trained_model(run, config, weights).module
+        widen_base(module)  # bfloat16 would round small updates away
         if not is_hf_model(module):
             raise ConfigError("the adapter's base is no model of transformers")
         write_merged_folder(run, out, merge_adapter(module))
