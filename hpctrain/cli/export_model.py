@@ -123,7 +123,7 @@ def _write_merged(run: Path, out: Path, weights: SavedModel) -> None:
             raise ConfigError("the adapter's base is no model of transformers")
         write_merged_folder(run, out, merge_adapter(module))
     except ConfigError as error:
-        raise UsageError(f"{error}. With --adapter, the export is the adapter alone") from error
+        raise UsageError(f"{error}\nWith --adapter, the export is the adapter alone") from error
 
 
 def _is_folder_name(name: str, *, pretrained: bool) -> bool:

@@ -141,7 +141,9 @@ def merge_adapter(module: Any) -> Any:
     except (RuntimeError, ValueError) as error:
         raise ConfigError(f"the adapter cannot be merged into the weights: {error}") from error
     del model.peft_config
-    model._hf_peft_config_loaded = False
+    if model._hf_peft_config_loaded:  # transformers would save the weights under peft's names
+        model._hf_peft_config_loaded = False
+        model._weight_conversions = None
     for name, source in getattr(model, "all_tied_weights_keys", {}).items():
         layer, _, attribute = name.rpartition(".")
         if torch.equal(model.get_parameter(name), model.get_parameter(source)):
@@ -166,11 +168,12 @@ def _merge_layers(parent: nn.Module) -> None:
 def merge_loaded_adapter(config: ModelConfig, model: Any, stored: Iterable[str] = ()) -> None:
     """Merge the adapter that `from_pretrained` has loaded frozen, so that all weights can train.
 
-    `stored` names the tensors that will be loaded. If the adapter is among them, it stays.
+    `stored` names the tensors that will be loaded. If some are of the adapter, which peft calls
+    "default", it stays.
     """
     is_loaded = isinstance(config, CustomModel) and config.uses_from_pretrained
     has_adapter = is_loaded and vars(model).get("_hf_peft_config_loaded")
-    if has_adapter and not any(".base_layer." in name for name in stored):
+    if has_adapter and not any("default" in name.split(".") for name in stored):
         merge_adapter(model).train()
         with torch.device("meta"):  # some architectures freeze a table of positions
             plain = type(model)(model.config)

@@ -59,6 +59,9 @@ def save_base_copy(run_folder: Path, module: Any) -> None:
         with warn_if_slow(f"writing {folder}"):
             _save_pretrained(module.get_base_model(), tensors, partial)
             (partial / _DESCRIPTION_FILE).write_text(json.dumps(description), "utf-8")
+            if base.widened:  # transformers has noted the dtype in which the model computes
+                config = json.loads((partial / "config.json").read_bytes()) | {"dtype": "bfloat16"}
+                (partial / "config.json").write_text(json.dumps(config, indent=2), "utf-8")
             for file in partial.glob("*config.json"):  # it holds the arguments that made its object
                 text = redact_given_secrets(file.read_text("utf-8"), keep_words=True)
                 file.write_text(text, "utf-8")

@@ -333,6 +333,7 @@ def test_a_run_that_began_without_a_tokenizer_is_not_refused():
 @pytest.mark.parametrize("model", [lora, added_adapter])
 def test_peft_loads_the_trained_adapter(model):
     import peft
+    import transformers
 
     train(model, TEXT)
     train(model, TEXT, out="resumed", steps=1, recompute=True)

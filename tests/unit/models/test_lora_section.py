@@ -363,7 +363,7 @@ def load_without_peft(folder, task="CausalLM"):
     ],
     ids=["plain", "tokens", "adapted-head", "trained-head"],
 )
-@pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
+@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|save_embedding_layers)")
 def test_an_export_and_a_second_training_begin_with_the_trained_model(lora, is_tied):
     train(lora=lora, lr={"base": 1e-3})  # bfloat16 would round much of this away
     expected = hpctrain.load("run").float()(TOKENS).logits
@@ -424,11 +424,10 @@ def test_a_pipeline_takes_a_run_whose_saved_config_names_the_base():
         assert classify(" ".join(WORDS[1:9]))[0]["score"] == pytest.approx(expected, abs=1e-5)
 
 
-@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|lora_bias)")
-def test_an_adapter_that_cannot_be_merged_is_exported_on_request(capsys):
-    train(lora={"lora_bias": True, "target_modules": ["lm_head"]})  # the layer has no bias
+def test_an_adapter_that_cannot_be_merged_is_exported_on_request(capfd):
+    train(lora={"alora_invocation_tokens": [2]})  # it acts only after this token
     assert run_command_line(["export", "run", "exported"]) != 0
-    assert "--adapter" in capsys.readouterr().err
+    assert "--adapter" in capfd.readouterr().err
     assert run_command_line(["export", "run", "--adapter"]) != 0
     assert run_command_line(["export", "run", "exported", "--adapter"]) == 0
 
