@@ -339,17 +339,24 @@ def test_peft_loads_the_trained_adapter(model):
     train(model, TEXT, out="resumed", steps=1, recompute=True)
     train(model, TEXT, out="resumed", recompute=True)
     for folder in "exported", "best":
-        assert run_command_line(["export", "run", folder]) == 0
+        assert run_command_line(["export", "run", folder, "--adapter"]) == 0
     hpctrain.load("run", weights="best").save_pretrained("best")
     trained = hpctrain.load("run")(TOKENS).logits
     assert not torch.allclose(trained, gpt().float()(TOKENS).logits, atol=1e-4)
     for folder in "run", "resumed", "exported", "best":
         loaded = peft.AutoPeftModelForCausalLM.from_pretrained(folder, dtype="float32")
         torch.testing.assert_close(loaded(TOKENS).logits, trained)
-    assert run_command_line(["export", "run", "gpt"]) == 2  # it holds a whole model
-    assert run_command_line(["export", "run", "exported"]) == 0
+    assert run_command_line(["export", "run", "gpt"]) == 2  # it is the base
+    assert run_command_line(["export", "run", "exported"]) == 2  # its adapter would be added
+    assert run_command_line(["export", "run", "exported", "--adapter"]) == 0
+    for _ in range(2):
+        assert run_command_line(["export", "run", "merged"]) == 0
+    merged = transformers.AutoModelForCausalLM.from_pretrained("merged")
+    torch.testing.assert_close(merged(TOKENS).logits, trained)
+    assert run_command_line(["export", "run", "merged", "--adapter"]) == 2
     hpctrain.load("run", weights="best").save_pretrained("own")
-    assert run_command_line(["export", "run", "own"]) == 2  # the user's adapter
+    for options in [], ["--adapter"]:
+        assert run_command_line(["export", "run", "own", *options]) == 2  # the user's adapter
 
 
 def test_several_adapters_get_a_warning_with_the_remedy(monkeypatch):

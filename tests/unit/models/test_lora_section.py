@@ -15,9 +15,10 @@ from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.analysis.memory_estimate import estimate_rank_memory
 from hpctrain.analysis.plan.inputs import Inputs
 from hpctrain.analysis.plan.workload import complete_workload
+from hpctrain.cli.export_model import export
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config, load_config_from_dict
-from hpctrain.errors import ConfigError, DataError
+from hpctrain.errors import ConfigError, DataError, UsageError
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
 from hpctrain.runs.checkpoint.manifest import find_checkpoint_at_path
@@ -363,7 +364,7 @@ def load_without_peft(folder, task="CausalLM"):
     ],
     ids=["plain", "tokens", "adapted-head", "trained-head"],
 )
-@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|save_embedding_layers)")
+@pytest.mark.filterwarnings("ignore:.*(tie_word_embeddings|save_embedding_layers|fan_in_fan_out)")
 def test_an_export_and_a_second_training_begin_with_the_trained_model(lora, is_tied):
     train(lora=lora, lr={"base": 1e-3})  # bfloat16 would round much of this away
     expected = hpctrain.load("run").float()(TOKENS).logits
@@ -424,10 +425,10 @@ def test_a_pipeline_takes_a_run_whose_saved_config_names_the_base():
         assert classify(" ".join(WORDS[1:9]))[0]["score"] == pytest.approx(expected, abs=1e-5)
 
 
-def test_an_adapter_that_cannot_be_merged_is_exported_on_request(capfd):
+def test_an_adapter_that_cannot_be_merged_is_exported_on_request():
     train(lora={"alora_invocation_tokens": [2]})  # it acts only after this token
-    assert run_command_line(["export", "run", "exported"]) != 0
-    assert "--adapter" in capfd.readouterr().err
+    with pytest.raises(UsageError, match="With --adapter"):
+        export(Path("run"), "exported")
     assert run_command_line(["export", "run", "--adapter"]) != 0
     assert run_command_line(["export", "run", "exported", "--adapter"]) == 0
 
