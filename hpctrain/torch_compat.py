@@ -464,4 +464,5 @@ def has_readable_values(value: object) -> bool:
 
 def has_onednn_bfloat16() -> bool:
     """Return True if oneDNN multiplies bfloat16 matrices on this CPU, if only by emulation."""
-    return torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported()
+    is_built = torch.backends.mkldnn.is_available()
+    return bool(is_built and torch.ops.mkldnn._is_mkldnn_bf16_supported())

@@ -121,6 +121,8 @@ def _write_merged(run: Path, out: Path, weights: SavedModel) -> None:
         widen_base(module)  # bfloat16 would round small updates away
         if not is_hf_model(module):
             raise ConfigError("the adapter's base is no model of transformers")
+        if module.name_or_path and Path(str(module.name_or_path)).resolve() == out.resolve():
+            raise UsageError(f"{out} is the base that the run's adapter needs; name another folder")
         write_merged_folder(run, out, merge_adapter(module))
     except ConfigError as error:
         raise UsageError(f"{error}\nWith --adapter, the export is the adapter alone") from error
