@@ -69,6 +69,7 @@ def is_export(file: Path, run: Path, *, is_newest: bool) -> bool:
     """
     from safetensors import SafetensorError, safe_open
 
+    from hpctrain.runs.adapter_files import ADAPTER_MODEL_FILE
     from hpctrain.runs.saved_model import METADATA_KEY
 
     try:
@@ -76,7 +77,7 @@ def is_export(file: Path, run: Path, *, is_newest: bool) -> bool:
             metadata = opened.metadata() or {}
     except (OSError, SafetensorError):
         metadata = {}
-    if not any(map(is_run_folder, file.parents)):
+    if not any(map(is_run_folder, file.parents)) and file.name != ADAPTER_MODEL_FILE:
         return metadata.get("format") == "pt"
     if not is_run_folder(file.parent) or file.name not in (MODEL_FILE, BEST_MODEL_FILE):
         return METADATA_KEY in metadata  # a script may keep checkpoints of its own there

@@ -75,6 +75,7 @@ def export(
     merges = has_adapter and not (adapter or keeps_state_dict or is_custom_loop_run(run_folder))
     if has_adapter and not (merges or keeps_state_dict):
         out = out.with_name(ADAPTER_MODEL_FILE)
+        is_named = False  # an adapter that the user has saved there must stay
     _check_outputs(run_folder, out, as_folder=as_folder, is_named=is_named, is_newest=is_newest)
     if is_newest:
         source, step = _find_newest_model(run_folder, source, checkpoint.step)

@@ -23,6 +23,7 @@ from hpctrain.params.module_state import unwrapped_state_dict
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.model_export import write_model_safetensors
 from hpctrain.runs.run_folder import BASE_DIR
+from hpctrain.runs.saved_model import SavedModel
 from hpctrain.state import strip_wrapper_prefixes
 
 ADAPTER_MODEL_FILE = "adapter_model.safetensors"
@@ -152,7 +153,7 @@ def export_adapter(saved: Path, out: Path, tensors: Mapping[str, torch.Tensor]) 
     """
     names = json.loads((saved / ADAPTER_NAMES_FILE).read_bytes())
     # Tied layers share a tensor, which safetensors cannot store twice.
-    adapter = {key: tensors[name].clone() for key, name in names.items()}
+    adapter = SavedModel({key: tensors[name].clone() for key, name in names.items()})
     write_model_safetensors(adapter, out / ADAPTER_MODEL_FILE)
     config = json.loads((saved / ADAPTER_CONFIG_FILE).read_bytes())
     if (base := saved.with_name(BASE_DIR)).is_dir():
