@@ -36,6 +36,11 @@ def complete_best_entry(
     return entry
 
 
+def complete_data_fields(fields: dict[str, Any]) -> dict[str, Any]:
+    """Return the fields of data_spec.json. Up to 0.12.0, a text table was tokenized otherwise."""
+    return {"has_earlier_rules": True} | fields if "pad_token_id" in fields else fields
+
+
 def lacks_image_classes(pretrained: Path) -> bool:
     """Return True if an image run's files for `from_pretrained` must be written again.
 

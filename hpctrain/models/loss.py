@@ -33,7 +33,12 @@ from hpctrain.host.launcher_env import detect_launcher_from_env
 from hpctrain.models.custom_loss import LossTerms, describe_value, split_custom_loss
 from hpctrain.models.gpt import GptModule, compute_logits
 from hpctrain.models.hugging_face import is_hf_model
-from hpctrain.models.model_loss import compute_model_loss, count_targets, uses_model_loss
+from hpctrain.models.model_loss import (
+    add_router_loss,
+    compute_model_loss,
+    count_targets,
+    uses_model_loss,
+)
 from hpctrain.params.complex_tensors import find_complex_tensors
 from hpctrain.params.frozen_base import find_frozen_base
 
@@ -137,10 +142,11 @@ def per_sample_loss(
         outputs = outputs.movedim(-1, 1) if spec.task == "language" else outputs
         _check_output_shape(outputs, (len(targets), spec.n_outputs, *targets.shape[1:]))
         loss_fn = _compile_loss(masked_cross_entropy_sum) if compiles else masked_cross_entropy_sum
-        return loss_fn(outputs, targets, _non_ignored_mask(spec, targets), dtype)
+        valid = _non_ignored_mask(spec, targets)
+        return add_router_loss(module, returned, loss_fn(outputs, targets, valid, dtype), valid)
     if spec.task == "language":
         token_loss = _compile_loss(language_model_loss) if compiles else language_model_loss
-        return token_loss(outputs, targets, dtype)
+        return add_router_loss(module, returned, token_loss(outputs, targets, dtype))
     outputs = outputs.to(dtype)
     if spec.task == "regression":
         _check_axis_order(outputs.shape[1:], targets.shape[1:])

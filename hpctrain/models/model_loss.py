@@ -62,6 +62,27 @@ def compute_model_loss(
     return (total / n_samples).expand(n_samples), (correct / n_samples).expand(n_samples)
 
 
+def add_router_loss(
+    module: nn.Module, returned: Any, scores: tuple[Tensor, Tensor], valid: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
+    """Add a mixture of experts' load-balancing loss to the losses and accuracies (B,) of pairs.
+
+    `returned` is the model's output. If the losses are sums, `valid` (B, T) marks their tokens.
+    """
+    router_loss = getattr(returned, "aux_loss", None)
+    if router_loss is None or not (weight := find_router_weight(_find_model(module))):
+        return scores
+    loss_B, correct_B = scores
+    counts_B = 1 if valid is None else valid.flatten(1).sum(1)
+    return loss_B + weight * router_loss * counts_B, correct_B
+
+
+def find_router_weight(model: Any) -> float | None:
+    """Return the factor of a model's load-balancing loss; None if its config names none."""
+    config = None if model is None else model.config.get_text_config()
+    return getattr(config, "router_aux_loss_coef", getattr(config, "aux_loss_coef", None))
+
+
 def compute_logits_and_labels(module: nn.Module, batch: Arguments) -> list[Any]:
     """Return a batch's logits and its unshifted labels, as the Trainer gives them to metrics.
 

@@ -28,7 +28,7 @@ from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.value_summary import spread_rows
 from hpctrain.errors import ConfigError
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, package_of, unwrap_peft
-from hpctrain.models.model_loss import is_decoder, shifts_labels
+from hpctrain.models.model_loss import find_router_weight, is_decoder, shifts_labels
 
 _TRIAL_ITEMS = 64
 """The number of evenly spaced items whose labels and lengths are examined."""
@@ -120,22 +120,53 @@ def fit_config_to_data(module: nn.Module, spec: Spec) -> None:
 
 
 def describe_wrong_pairs(module: nn.Module, data: DataSets) -> str:
-    """Return why (input, target) pairs would train a Hugging Face text model wrongly, or "".
+    """Return why (input, target) pairs would train a Hugging Face model wrongly, or "".
 
     Only suspicious data are read, because reading may advance a dataset's own generator.
     """
     train = data.train
-    if not (_lacks_custom_loss(module) and isinstance(train, TorchDatasetAdapter)):
+    if not _lacks_custom_loss(module):
         return ""
     model = unwrap_peft(module)
     # The `forward` of a user's subclass may shift the labels or make a mask itself.
     if not type(model).forward.__module__.startswith("transformers"):
+        return ""
+    if problem := _describe_other_loss(model, data.spec):
+        return (
+            f"{problem}. Change that in the arguments of from_pretrained. Or let a data function "
+            f"return dictionaries with {model.main_input_name} and labels, for which the model "
+            "computes its own loss, or give it a method per_sample_loss"
+        )
+    if not isinstance(train, TorchDatasetAdapter):
         return ""
     with temporary_seed(0):
         if is_decoder(model) and _has_unshifted_targets(data):
             return f"{_UNSHIFTED}. {_BY_NAME}"
         if _drops_needed_mask(model, train.dataset):
             return f"{_UNMASKED}. {_BY_NAME}"
+    return ""
+
+
+def _describe_other_loss(model: Any, spec: Spec) -> str:
+    """Name a setting of the model that the built-in loss for pairs would ignore, or return ""."""
+    if spec.by_name or spec.task == "own":
+        return ""
+    config = model.config
+    computed = "regression" if spec.task == "regression" else SINGLE_LABEL
+    if _classifies_samples(model) and config.problem_type not in (None, computed):
+        return (
+            f'the model has problem_type = "{config.problem_type}", but these pairs of inputs and '
+            f'targets would train it as "{computed}"'
+        )
+    lacks_weight = is_decoder(model) and find_router_weight(model) is None
+    ignored = {
+        "use_auxiliary_head": getattr(model, "auxiliary_head", None) is not None,
+        "z_loss_coefficient": True,
+        "output_router_logits": lacks_weight,
+    }
+    for key, is_ignored in ignored.items():
+        if is_ignored and getattr(config, key, None):
+            return f"the model's {key} adds a loss that pairs of inputs and targets would leave out"
     return ""
 
 

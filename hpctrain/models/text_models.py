@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 
 from hpctrain.data.spec import DataSets
 from hpctrain.data.text_table.chat import ChatRenderer
-from hpctrain.data.text_table.samples import TextSamples
+from hpctrain.data.text_table.samples import TextSamples, TokenRows
 from hpctrain.data.text_table.text_format import describe_wrong_class
-from hpctrain.errors import ConfigError
+from hpctrain.errors import ConfigError, DataError
 from hpctrain.models.hugging_face import find_hf_models, is_hf_model, unwrap_peft
 from hpctrain.models.pretrained import may_be_causal_language_model
 
@@ -37,6 +39,7 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bo
 
     Raises:
         ConfigError: The model lacks a token, or cannot learn the answers as they were encoded.
+        DataError: The texts hold end tokens that a classifier cannot take.
     """
     samples = data.train
     if not isinstance(samples, TextSamples):
@@ -57,6 +60,8 @@ def fit_model_to_text_table(module: nn.Module, data: DataSets, *, is_started: bo
     drop_decoding_rules(model)
     job = samples.form.job
     if job == "classification":
+        if model.config.is_encoder_decoder:
+            _check_end_tokens(model, samples.rows, data.test)
         was_classifier = any("Classification" in name for name in model.config.architectures or ())
         has_new_head = not was_classifier or len(samples.form.model_classes) != data.spec.n_outputs
         if data.spec.task == "regression" and has_new_head and not is_started:
@@ -87,6 +92,18 @@ def _check_embeddings(module: nn.Module, train: TextSamples, test: Any) -> None:
             f"the tokenizer gives the token {largest:,}, but the model has only {max(sizes):,}; "
             "name the model's own tokenizer in data.tokenizer. If you have added tokens, call the "
             "model's resize_token_embeddings in a model function, or before you save the model"
+        )
+
+
+def _check_end_tokens(model: Any, train: TokenRows, test: Any) -> None:
+    """Raise a `DataError` for rows on which an encoder-decoder classifier would fail in a batch."""
+    rows = TokenRows.join([train, test.rows])
+    is_end_T = np.isin(rows.tokens_T, model.config.eos_token_id)
+    counts_N = replace(rows, marks_T=is_end_T).count_marks()
+    if n_odd := (counts_N > counts_N.min()).sum():
+        raise DataError(
+            f"{n_odd:,} row(s) hold a text such as </s>, which the tokenizer takes for its end "
+            f"token, but {type(model).__name__} needs equally many in all rows; remove that text"
         )
 
 

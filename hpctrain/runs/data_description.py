@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ from pydantic import TypeAdapter
 
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import DataError
+from hpctrain.migrations.run_files import complete_data_fields
 from hpctrain.runs.checkpoint.atomic_io import write_atomic
 from hpctrain.runs.file_formats import FORMATS, check_file_format_version
 from hpctrain.runs.run_folder import make_write_error
@@ -61,7 +62,8 @@ def read_data_description(folder: Path) -> DataDescription | None:
         return None
     check_file_format_version(file, DATA_FILE)
     try:
-        return TypeAdapter(DataDescription).validate_python(json.loads(read_with_size_limit(file)))
+        found = TypeAdapter(DataDescription).validate_python(json.loads(read_with_size_limit(file)))
+        return replace(found, fields=complete_data_fields(found.fields))
     except (OSError, ValueError, RecursionError):
         raise DataError(
             f"{file}: is damaged; delete it, and hpctrain will find the model's input and output "

@@ -9,7 +9,7 @@ import torch
 
 import hpctrain
 from hpctrain.config.loader import load_config_from_dict
-from hpctrain.errors import ConfigError
+from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
 from hpctrain.transport.threads import RankError, run_threads
@@ -120,3 +120,19 @@ def test_added_tokens_need_embeddings_in_the_built_model(added):
         train(make_config("gpt", tokenizer="more"))
     train(with_function("grown", tokenizer="more") | {"train": {"steps": 1}})
     assert len(weights("run")["lm_head.weight"]) == 260
+
+
+def test_an_end_token_that_a_tokenizer_does_not_split_is_refused_for_a_classifier():
+    import transformers
+
+    vocab = [(piece, -1.0) for piece in ("<pad>", "</s>", "<unk>", "▁", "a", "b")]
+    transformers.T5Tokenizer(vocab=vocab, extra_ids=0).save_pretrained("t5")
+    sizes = {"d_model": 8, "d_kv": 4, "d_ff": 8, "num_layers": 1, "decoder_start_token_id": 0}
+    transformers.T5Model(transformers.T5Config(vocab_size=6, **sizes)).save_pretrained("t5")
+    config = make_config("t5", "SequenceClassification", inputs="line", targets="speaker")
+    rows = [{"line": "ab", "speaker": speaker} for speaker in "xy" * 10]
+    write_jsonl("lines.jsonl", [*rows, {"line": "a </s> b", "speaker": "x"}])
+    with pytest.raises(DataError, match="1 row.* </s>"):
+        train(config)
+    write_jsonl("lines.jsonl", rows)
+    train(config | {"train": {"steps": 1}})

@@ -7,6 +7,8 @@ the token that ends the assistant's turn.
 from __future__ import annotations
 
 import re
+from functools import cached_property
+from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
 
@@ -28,23 +30,31 @@ PLAIN_TEMPLATE = (
 _OPEN = "\ufdd0"
 _CLOSE = "\ufdd1"
 _MARKS = re.compile(f"[{_OPEN}{_CLOSE}]")
+_NUMBERED_MARK = re.compile(rf"{_OPEN}(\d+){_CLOSE}")
+_BEGUN_TAG = re.compile(r"<[^<>\s]*\Z")
 
 
 class ChatRenderer:
-    """Applies a tokenizer's chat template, after a short trial has shown where answers end."""
+    """Applies a tokenizer's chat template, after a short trial has shown where answers end.
 
-    def __init__(self, tokenizer: Any) -> None:
+    Without `marks_questions`, it finds the answers as for `TextFormat.has_earlier_rules`.
+    """
+
+    def __init__(self, tokenizer: Any, *, marks_questions: bool = True) -> None:
         self._tokenizer = tokenizer
+        self._marks_questions = marks_questions
         question = [{"role": "user", "content": "Hello"}]
         prompt = self.render_prompt(question)
-        [trial] = self._render([[*question, {"role": "assistant", "content": _OPEN}]])
+        self._trial = [*question, {"role": "assistant", "content": _OPEN}]
+        [trial] = self._render([self._trial])
         head, _, tail = trial.partition(_OPEN)
         self.lead = head[len(commonprefix([prompt, head])) :]
         """What the template writes between the generation prompt and an answer."""
         added = tokenizer.added_tokens_decoder.values()
         specials = {*tokenizer.all_special_tokens, *(t.content for t in added if t.special)}
         any_special = "|".join(map(re.escape, sorted(specials, key=len, reverse=True)))
-        first_special = re.search(any_special, tail)
+        self._special = re.compile(any_special)
+        first_special = self._special.search(tail)
         self.ending = (tail[: first_special.end()] if first_special else tail).strip()
         """The text that ends an answer, usually one token; "" if the template writes none."""
         endings = filter(None, (re.escape(self.ending), any_special))
@@ -93,23 +103,88 @@ class ChatRenderer:
         return text, spans
 
     def _compare_turns(self, messages: Conversation) -> tuple[str, list[Span]]:
-        """Find the answers by rendering what precedes each. This covers tool calls and thoughts."""
+        """Find the answers by rendering what precedes each. This covers tool calls and thoughts.
+
+        If the place of the message before an answer is known, only the first and the latest
+        exchange are rendered, so that the time is linear in the conversation's length.
+        """
         [text] = self._render([messages])
+        answers = list_answers(messages)
+        places = self._locate_questions(messages, text)
         spans = []
         end = 0
-        for index, message in enumerate(messages):
-            if message["role"] != "assistant":
-                continue
-            prompt = self.render_prompt(messages[:index]) if index else ""
-            start = len(commonprefix([prompt, text]))
-            if start < end:
+        for previous, index in zip(answers[:1] + answers, answers, strict=False):
+            if index - 1 in places:
+                context = messages[: answers[0]] + messages[previous:index]
+                context[-1] = _mark_question(context[-1], index - 1)
+            else:
+                context = messages[:index]
+            offset = places.get(index - 1, 0)
+            rest = text[offset : places.get(index + 1)]
+            if index + 1 in places:
+                rest = rest.removesuffix(messages[index + 1]["content"].strip())
+            prompt = self.render_prompt(context).rpartition(_CLOSE)[2] if index else ""
+            if not index and 1 in places:  # A system prompt may precede a greeting.
+                prompt = self._render([[self._trial[-1], messages[1]]])[0].partition(_OPEN)[0]
+            shared = commonprefix([prompt, rest])
+            # The "<" of a prompt's "<think>" may match that of an answer's "<b>".
+            start = len(_BEGUN_TAG.sub("", shared) if offset else shared)
+            if offset + start < end:
                 raise ValueError("it rewrites earlier turns, so the answers cannot be found")
-            end = text.find(self.ending, start) + len(self.ending)
-            if not self.ending or end <= start or self.ending in message["content"]:
-                [so_far] = self._render([messages[: index + 1]])
-                end = len(commonprefix([so_far.rstrip(), text]))
-            spans.append((start, end))
+            turns = [*context, messages[index]]
+            end = offset + self._find_end(turns, rest, start, is_followed=index + 1 in places)
+            spans.append((offset + start, end))
         return text, spans
+
+    def _locate_questions(self, messages: Conversation, text: str) -> dict[int, int]:
+        """Return where in `text` the content of each user's or tool's message ends, by index."""
+        unmarked = ("assistant", "system")  # A template may move or edit a system message.
+        marked = [
+            m if m["role"] in unmarked else _mark_question(m, n) for n, m in enumerate(messages)
+        ]
+        pieces = _NUMBERED_MARK.split(self._render([marked])[0])
+        indices = list(map(int, pieces[1::2]))
+        is_in_order = indices == sorted(set(indices))
+        if not (self._marks_questions and is_in_order and "".join(pieces[::2]) == text):
+            return {}
+        return dict(zip(indices, accumulate(map(len, pieces[::2])), strict=False))
+
+    def _find_end(self, turns: Conversation, rest: str, start: int, *, is_followed: bool) -> int:
+        """Return where the last of the turns ends in `rest`, the text since its question's mark.
+
+        If it `is_followed`, then `rest` ends before the content of the next message.
+        """
+        found = rest.find(self.ending, start)
+        if found >= 0 and self.ending not in turns[-1]["content"]:  # "" is in every content.
+            return found + len(self.ending)
+        so_far = self._render([turns])[0].rpartition(_CLOSE)[2].rstrip()
+        end = len(commonprefix([so_far, rest]))
+        if not is_followed or (self.ending and end == len(so_far)):
+            return end
+        # An earlier answer may lose its reasoning, and end with another token than the last.
+        endings = self._special.findall(so_far)[-1:] + self._earlier_ending
+        specials = list(self._special.finditer(rest, start))
+        # Without such a token, the one that opens the next turn stops the model.
+        specials = [match for match in specials if match[0] in endings] or specials
+        return max(end, specials[-1].end()) if specials else end
+
+    @cached_property
+    def _earlier_ending(self) -> list[str]:
+        """The first special token after an answer that a question follows, if there is one."""
+        [trial] = self._render([[*self._trial, {"role": "user", "content": _CLOSE}]])
+        return self._special.findall(trial.partition(_OPEN)[2].partition(_CLOSE)[0])[:1]
+
+
+def list_answers(messages: Conversation) -> list[int]:
+    """Return the indices of the assistant's messages."""
+    return [index for index, message in enumerate(messages) if message["role"] == "assistant"]
+
+
+def _mark_question(message: dict[str, Any], index: int) -> dict[str, Any]:
+    """Put a mark with its index after the content of a message that is no answer."""
+    content = message["content"]
+    core = content.rstrip()  # A template may strip the white space.
+    return message | {"content": f"{core}{_OPEN}{index}{_CLOSE}{content[len(core) :]}"}
 
 
 def _mark_answer(message: dict[str, Any]) -> dict[str, Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cached_property
 from itertools import chain
 from pathlib import Path
@@ -11,7 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from hpctrain.data.text_table.chat import ChatRenderer, Span
+from hpctrain.data.text_table.chat import ChatRenderer, Span, list_answers
+from hpctrain.data.text_table.lost_answers import describe_lost_part, find_lacking_texts
 from hpctrain.data.text_table.rows import raise_for_row, read_conversations, read_texts
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.data.text_table.text_format import TextFormat
@@ -25,13 +27,21 @@ _CALL_CHARACTERS = 1 << 20
 
 
 class TextEncoder:
-    """Tokenizes DataFrames from `rows.iter_frames` that have no empty cells. Local."""
+    """Tokenizes DataFrames from `rows.iter_frames` that have no empty cells. Local.
 
-    def __init__(self, config: TextTable, tokenizer: Any, form: TextFormat) -> None:
+    It refuses a row whose answer the chat template shortens, unless the run `is_resumed`.
+    """
+
+    def __init__(
+        self, config: TextTable, tokenizer: Any, form: TextFormat, *, is_resumed: bool = False
+    ) -> None:
         self._config = config
         self._tokenizer = tokenizer
         self._form = form
         self._dtype = np.min_scalar_type(max(tokenizer.get_vocab().values()))
+        self._is_resumed = is_resumed
+        self.lacking: list[tuple[Path, int, str]] = []
+        """The file and row of each answer with a text that the tokenizer lacks, and that text."""
 
     def encode(self, path: Path, frame: Any) -> tuple[TokenRows, np.ndarray]:
         """Return the tokens of rows with their answers, and (N,) True for each row that was cut.
@@ -47,8 +57,15 @@ class TextEncoder:
         if self._form.job == "classification":
             return self._tokenize(*columns)
         prompts, is_cut_N = self._tokenize(columns[0])
-        answers, is_answer_cut_N = self._tokenize(columns[1], as_target=True)
-        return prompts.followed_by(answers), is_cut_N | is_answer_cut_N
+        tokenizer = self._tokenizer
+        texts = columns[1]
+        adds_no_end = self._call(text_target="")["input_ids"] in ([], [tokenizer.bos_token_id])
+        if adds_no_end and tokenizer.eos_token and not self._form.has_earlier_rules:
+            texts = [text.removesuffix(tokenizer.eos_token) + tokenizer.eos_token for text in texts]
+        answers, is_answer_cut_N = self._tokenize(texts, as_target=True)
+        rows = prompts.followed_by(answers)
+        self._note_lacking(path, frame, rows, texts)
+        return rows, is_cut_N | is_answer_cut_N
 
     def encode_inputs(self, path: Path, frame: Any) -> tuple[TokenRows, np.ndarray]:
         """Like `encode`, for rows without targets; it reads the columns `config.input_columns`.
@@ -71,7 +88,7 @@ class TextEncoder:
     @cached_property
     def _chat(self) -> ChatRenderer:
         try:
-            return ChatRenderer(self._tokenizer)
+            return ChatRenderer(self._tokenizer, marks_questions=not self._form.has_earlier_rules)
         except Exception as error:
             raise ConfigError(
                 f"the tokenizer's chat template fails on a question and an answer: {error}"
@@ -89,7 +106,27 @@ class TextEncoder:
                 except Exception as error:  # noqa: BLE001 - a template is a program
                     raise_for_row(path, row, f"the chat template fails: {error}")
             raise
-        return self._tokenize_chats(list(texts), spans)
+        trained = []
+        answers = []
+        for row, messages, text, places in zip(
+            frame.index, conversations, texts, spans, strict=True
+        ):
+            turns = dict(zip(list_answers(messages), places, strict=True))
+            if not self._form.has_earlier_rules:
+                turns = {n: span for n, span in turns.items() if messages[n].get("weight") != 0}
+            if not self._is_resumed and (problem := describe_lost_part(messages, text, turns)):
+                raise_for_row(path, row, problem)
+            trained.append(list(turns.values()))
+            answers.append(" ".join(text[start:end] for start, end in turns.values()))
+        rows, is_cut_N = self._tokenize_chats(list(texts), trained)
+        self._note_lacking(path, frame, rows, answers)
+        return rows, is_cut_N
+
+    def _note_lacking(self, path: Path, frame: Any, rows: TokenRows, answers: list[str]) -> None:
+        is_unknown_T = rows.marks_T & (rows.tokens_T == self._tokenizer.unk_token_id)
+        n_unknown = replace(rows, marks_T=is_unknown_T).count_marks().tolist()
+        lacking = find_lacking_texts(self._tokenizer, answers, n_unknown)
+        self.lacking += [(path, frame.index[index], text) for index, text in lacking.items()]
 
     def _tokenize_chats(
         self, texts: list[str], spans: Sequence[list[Span]]

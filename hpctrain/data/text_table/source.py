@@ -31,6 +31,8 @@ from hpctrain.transport.shared_errors import run_on_rank_zero
 
 _SPLITS = {"train": "training", "test": "validation"}
 _LOG_INTERVAL_S = 10.0
+_MAX_LACKING = 0.02
+"""Up to this fraction of the rows, characters that the tokenizer lacks cause only a warning."""
 
 
 @dataclass(frozen=True)
@@ -77,7 +79,7 @@ def load_text_table(
             key = compute_key(config, files, tokenizer, form) if run.tokens else ""
             key += str(model_args.get("problem_type", ""))  # It decides how targets are encoded.
             kept = read_tokens(run.tokens, key, config.classes) if run.tokens else None
-            tokens, facts = kept or tokenize_table(source, files, tokenizer, form)
+            tokens, facts = kept or tokenize_table(source, files, tokenizer, form, bool(stored))
         if run.tokens and run.may_write and not kept:
             write_tokens(run.tokens, key, tokens, facts)
         if not stored:
@@ -120,7 +122,11 @@ def _with_task_of_model(config: TextTable, model_args: Mapping[str, Any]) -> Tex
 
 
 def tokenize_table(
-    config: TextTable, files: Mapping[str, Path], tokenizer: Any, form: TextFormat
+    config: TextTable,
+    files: Mapping[str, Path],
+    tokenizer: Any,
+    form: TextFormat,
+    is_resumed: bool = False,
 ) -> tuple[Arrays, dict[str, Any]]:
     """Return the arrays of both splits, and what was found in them as JSON data. Local.
 
@@ -129,7 +135,8 @@ def tokenize_table(
     splits, facts = split_table(config, files, form.model_classes)
     if facts["task"] == "regression" and not config.task:
         _refuse_possible_classes(config, splits["train"])
-    encoded = _encode_splits(config, files, splits, TextEncoder(config, tokenizer, form))
+    encoder = TextEncoder(config, tokenizer, form, is_resumed=is_resumed)
+    encoded = _encode_splits(config, files, splits, encoder)
     arrays: Arrays = {}
     n_rows = n_cut = n_left_out = longest = 0
     for key, split in splits.items():
@@ -148,6 +155,15 @@ def tokenize_table(
         n_left_out += len(split.rows_N) - len(rows)
         longest = max(longest, int(rows.lengths_N.max()))
     facts.setdefault("n_outputs", form.n_embeddings)
+    if encoder.lacking:
+        path, row, text = min(encoder.lacking)
+        facts["lacking"] = (
+            f'{path}, row {row:,}: the tokenizer\'s vocabulary lacks "{text}", so the model cannot '
+            f"learn to write it. {len(encoder.lacking):,} of {n_rows:,} rows have such unknown "
+            "characters in an answer. Replace them, add them as tokens, or take another model"
+        )
+        if len(encoder.lacking) > _MAX_LACKING * n_rows and not is_resumed:
+            raise DataError(facts["lacking"])
     return arrays, facts | {
         "rows": n_rows,
         "cut": n_cut,
@@ -215,7 +231,7 @@ def _describe_missing_targets(key: str, split: Split, form: TextFormat, were_cut
             f"{problem}, because their prompts fill all {form.max_tokens:,} tokens; raise "
             "data.max_tokens, or shorten the prompts"
         )
-    return f'{problem}; only messages with the role "assistant" are learned'
+    return f'{problem}; only messages with the role "assistant" and no weight of 0 are learned'
 
 
 def _build_datasets(config: TextTable, arrays: Arrays, facts: dict[str, Any]) -> DataSets:
@@ -248,6 +264,8 @@ def _build_datasets(config: TextTable, arrays: Arrays, facts: dict[str, Any]) ->
         *facts["notes"],
     ]
     warnings = []
+    if "lacking" in facts:
+        warnings.append(facts["lacking"])
     if facts["left_out"]:
         warnings.append(
             f"{facts['left_out']:,} of {facts['rows']:,} rows are left out, because they have no "

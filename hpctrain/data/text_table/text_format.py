@@ -54,6 +54,8 @@ class TextFormat:
     """The names of the pretrained head's outputs."""
     answer_tokens: list[int] = field(default_factory=list)
     """The special and added tokens in the answers with which the run began."""
+    has_earlier_rules: bool = False
+    """True for a stored run that keeps its tokens, although a new run might get others."""
 
 
 def prepare_tokenizer(
@@ -97,13 +99,16 @@ def prepare_tokenizer(
     else:
         model = _load_model_config(config.tokenizer, model_args)
         form = _choose_format(config, model_kind, model, tokenizer)
+        if form.job == "classification" and model and model.is_encoder_decoder:
+            # It counts a row's end tokens, so the HTML tag </s> must stay text, also in an export.
+            tokenizer.split_special_tokens = tokenizer.init_kwargs["split_special_tokens"] = True
     if form.job == "chat":
         if not tokenizer.chat_template and tokenizer.eos_token is None:
             raise ConfigError(
                 "the tokenizer has neither a chat template nor an end token, so an answer cannot "
                 "end. Instruction tuning needs a causal language model such as GPT-2"
             )
-        tokenizer.chat_template = tokenizer.chat_template or PLAIN_TEMPLATE
+        tokenizer.chat_template = tokenizer.chat_template or _make_plain_template(tokenizer, form)
     elif form.max_tokens < NO_LIMIT:
         tokenizer.model_max_length = form.max_tokens  # A pipeline then cuts texts as training did.
         tokenizer.padding_side = "left" if form.pads_left else "right"
@@ -121,6 +126,18 @@ def describe_wrong_class(given: str, job: Job) -> str:
         f"{given} cannot {purposes[job]}; in [model], write "
         f'kind = "transformers:{AUTO_CLASSES[job]}.from_pretrained"'
     )
+
+
+def _make_plain_template(tokenizer: Any, form: TextFormat) -> str:
+    """Return `PLAIN_TEMPLATE`, with the end token in front if the tokenizer puts it there."""
+    starts_with_end = tokenizer.encode("User")[:1] == [tokenizer.eos_token_id]
+    if (
+        starts_with_end
+        and tokenizer.bos_token == tokenizer.eos_token
+        and not form.has_earlier_rules
+    ):
+        return "{{ bos_token }}" + PLAIN_TEMPLATE
+    return PLAIN_TEMPLATE
 
 
 def _pick(arguments: Mapping[str, Any], *names: str) -> dict[str, Any]:
@@ -157,6 +174,12 @@ def _choose_format(config: TextTable, model_kind: str, model: Any, tokenizer: An
         raise ConfigError(
             "data.messages and system prompts need a decoder, and this is an encoder-decoder "
             "model; name the columns in data.prompt, which takes a list, and data.answer instead"
+        )
+    if job == "text_to_text" and not getattr(tokenizer, "tgt_lang", True):
+        raise ConfigError(
+            "the tokenizer marks each text with its language, and has not been told the languages. "
+            "Load it with AutoTokenizer.from_pretrained(NAME, src_lang=..., tgt_lang=...), call "
+            "its save_pretrained(FOLDER), and name that folder in data.tokenizer"
         )
     text_model = model.get_text_config() if model and not model.is_encoder_decoder else model
     is_classifier = job == "classification"

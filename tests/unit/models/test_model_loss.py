@@ -19,7 +19,9 @@ from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.analysis.memory_estimate import estimate_rank_memory
 from hpctrain.config.loader import load_config_from_dict
+from hpctrain.data.spec import DataSets, Spec
 from hpctrain.errors import ConfigError, DataError
+from hpctrain.models.named_data import describe_wrong_pairs
 from hpctrain.trainer import trainer_builder
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -45,6 +47,7 @@ NO_DROPOUT = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
 SETTINGS = {
     "Bert": SIZES | NO_DROPOUT,
     "ViT": SIZES | {"image_size": 4, "patch_size": 2},
+    "Beit": SIZES | {"image_size": 4, "patch_size": 2},
     "Llama": DECODER,
     "Mixtral": DECODER | {"num_local_experts": 2, "output_router_logits": True},
     "GPT2": DECODER | {"resid_pdrop": 0.0, "embd_pdrop": 0.0, "attn_pdrop": 0.0},
@@ -75,6 +78,12 @@ def build(name, adapted=False, **settings):
 def build_with_token_mean(name):
     model = build(name)
     model.per_sample_loss = lambda batch: model(**batch).loss.expand(len(batch["labels"]))
+    return model
+
+
+def build_with_own_loss(name, **settings):
+    model = build(name, **settings)
+    model.per_sample_loss = lambda tokens, tags: (model(tokens).logits - tags).abs().sum(1)
     return model
 
 
@@ -148,6 +157,12 @@ def load(job, padding=""):
 def load_tensors(job):
     batch = pad(load(job)[0])
     pairs = torch.utils.data.TensorDataset(batch["input_ids"], batch["labels"])
+    return pairs, pairs
+
+
+def load_windows():
+    tokens = torch.randint(32, (N_ITEMS, 6), generator=torch.Generator().manual_seed(0))
+    pairs = torch.utils.data.TensorDataset(tokens[:, :-1], tokens[:, 1:])
     return pairs, pairs
 
 
@@ -238,6 +253,36 @@ def test_an_auxiliary_loss_is_trained_and_logged():
     torch.optim.SGD(plain.parameters(), LR).step()
     results = train(configure("MixtralForCausalLM", "answer", model=settings, train={"steps": 1}))
     assert results["loss"] == pytest.approx(plain(**batch).loss.item(), abs=1e-4)
+
+
+@pytest.mark.parametrize("ignored", [{}, {"ignore_index": -100}])
+def test_pairs_get_the_router_loss_and_no_second_shift(ignored):
+    settings = {"router_aux_loss_coef": 1.0}
+    plain = build("MixtralForCausalLM", **settings)
+    tokens, following = load_windows()[0].tensors
+    plain(tokens, labels=tokens, shift_labels=following.contiguous()).loss.backward()
+    torch.optim.SGD(plain.parameters(), LR).step()
+    data = {"kind": f"{__name__}:load_windows", "args": {}, "n_outputs": 32} | ignored
+    train(configure("MixtralForCausalLM", "", model=settings, data=data, train={"steps": 1}))
+    torch.testing.assert_close(hpctrain.load("run").state_dict(), plain.state_dict())
+
+
+def test_pairs_are_refused_for_another_problem_type_unless_the_loss_is_the_users():
+    settings = {"problem_type": "multi_label_classification"}
+    data = {"kind": f"{__name__}:load_tensors", "args": {"job": "several"}, "task": "regression"}
+    loaded = configure("BertForSequenceClassification", "", model=settings, data=data)
+    with pytest.raises(ConfigError, match='"multi_label_classification", but .* as "regression"'):
+        train(loaded)
+    model = loaded.run.model.model_copy(update={"kind": f"{__name__}:build_with_own_loss"})
+    assert train(replace(loaded, run=loaded.run.model_copy(update={"model": model})))
+
+
+@pytest.mark.parametrize("has_head", [False, True])
+def test_pairs_are_refused_for_an_auxiliary_head(has_head):
+    settings = {"use_auxiliary_head": has_head, "out_indices": [1, 2, 3, 4], "num_hidden_layers": 4}
+    model = build("BeitForSemanticSegmentation", **settings)
+    data = DataSets(None, None, Spec("classification", (3, 4, 4), "float32", 2, many_labels=True))
+    assert ("use_auxiliary_head" in describe_wrong_pairs(model, data)) == has_head
 
 
 @pytest.mark.parametrize(
