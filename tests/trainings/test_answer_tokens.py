@@ -8,6 +8,7 @@ import pytest
 import torch
 
 import hpctrain
+from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.trainer.entrypoint import run_training
@@ -92,8 +93,10 @@ def test_lora_learns_an_untrained_end_token_and_resumes(is_tied, dtype):
     torch.testing.assert_close(weights("parts"), weights("whole"), rtol=0, atol=0)
     logits = hpctrain.load("whole")(TOKENS).logits
     assert (logits[..., END] - logits[..., 0]).abs().max() > 0.1
-    published = transformers.AutoModelForCausalLM.from_pretrained("whole")
-    torch.testing.assert_close(published(TOKENS).logits, logits, rtol=0, atol=0.02)
+    assert run_command_line(["export", "whole", "merged"]) == 0
+    for folder in "whole", "merged":  # The run folder loads in the base's dtype.
+        published = transformers.AutoModelForCausalLM.from_pretrained(folder)
+        torch.testing.assert_close(published(TOKENS).logits.float(), logits, rtol=0, atol=0.02)
 
 
 @pytest.mark.parametrize(
