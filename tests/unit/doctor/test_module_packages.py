@@ -75,6 +75,8 @@ def test_doctor_fails_if_a_required_package_is_old_or_broken(
     tmp_path: Path, version: str, reason: str
 ) -> None:
     add_package(tmp_path, "safetensors", version)
+    # An empty module would fail with another error, depending on what is imported from it first.
+    (tmp_path / "safetensors.py").write_text("raise ImportError(f'{__file__}: undefined symbol')")
     done = python(tmp_path, "-m", "hpctrain", "doctor", "--json")
     (fault,) = [row for row in json.loads(done.stdout)["findings"] if row["level"] == "fault"]
     assert done.returncode != 0
