@@ -65,8 +65,7 @@ nav:
       - Run folder: reference/run-folder.md
       - Support matrix and input limits: reference/support-matrix.md
       - Patched functions: reference/patched-functions.md
-      - Compatibility between releases: reference/compatibility.md
-      - Wrong results of earlier releases: reference/wrong-results.md
+      - Known problems: reference/known-problems.md
       - Glossary: reference/glossary.md
   - Benchmarks:
       - Main results: benchmarks/index.md
