@@ -1,10 +1,14 @@
 """Time each interface as a whole command, beside the plain program that a user would write.
 
     python -m benchmarks.speed.interfaces [CASE...] [--out benchmarks/results/interfaces.jsonl]
+    python -m benchmarks.speed.interfaces --earlier CHECKOUT
 
 It needs an idle machine and `tools/setup frameworks`. Each case has a small input, and one that is
-ten times larger. The two commands take turns, with one thread each. The models are tiny, so the
+ten times larger. The commands take turns, with one thread each. The models are tiny, so the
 ratios show fixed costs. The memory is the peak of a command's largest process.
+
+With `--earlier`, the hpctrain of another checkout runs in the same turns, on runs that it has
+prepared itself. It skips the commands that it lacks.
 """
 
 from __future__ import annotations
@@ -22,19 +26,22 @@ from typing import Any
 
 from benchmarks.faults.harness.results_file import append_result, markdown_table
 from benchmarks.speed.interfaces.cases import CASES, Case, Command
+from benchmarks.speed.interfaces.installed import Installed
 from hpctrain.errors import EXIT_STOPPED
 
+ROOT = Path(__file__).resolve().parents[3]
 PROGRAMS = Path(__file__).with_name("programs")
 SCALES = (1, 10)
-WAYS = ("hpctrain", "plain")
+Turns = dict[str, list[dict[str, float]]]
+"""The measurements of each way: "hpctrain", "plain" and perhaps "earlier"."""
 
 
-def measure(command: Command, folder: Path) -> dict[str, float]:
+def measure(command: Command, folder: Path, package: Installed) -> dict[str, float]:
     """Run a command, and return its seconds and its peak memory.
 
     A program can move the start or the end of its time by printing BEGIN or END and the time.
     """
-    variables = os.environ | {"OMP_NUM_THREADS": "1", "TRANSFORMERS_VERBOSITY": "error"}
+    variables = package.variables | {"OMP_NUM_THREADS": "1", "TRANSFORMERS_VERBOSITY": "error"}
     log = folder / "output"
     marks = {"BEGIN": time.time()}
     with log.open("w") as output:
@@ -50,35 +57,65 @@ def measure(command: Command, folder: Path) -> dict[str, float]:
     return {"seconds": round(marks["END"] - marks["BEGIN"], 3), "mib": usage.ru_maxrss // 1024}
 
 
-def run_case(case: Case, size: int, turns: int) -> dict[str, list[dict[str, float]]]:
-    """Prepare a case's input of this size, and return the turns of both commands."""
-    results: dict[str, list[dict[str, float]]] = {way: [] for way in WAYS}
+def prepare(case: Case, size: int, folder: Path, package: Installed) -> Path:
+    """Fill a new folder with the programs and with a case's input of this size, and return it."""
+    shutil.copytree(PROGRAMS, folder)
+    (folder / "size").write_text(str(size))
+    for command in case.preparations:
+        measure(command, folder, package)
+    return folder
+
+
+def run_case(case: Case, scale: int, turns: int, packages: dict[str, Installed]) -> Turns:
+    """Return the turns of a case's plain program, and of its command under each package."""
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(shutil.copytree(PROGRAMS, Path(name, "job")))
-        (folder / "size").write_text(str(size))
-        for command in case.preparations:
-            measure(command, folder)
+        ways = {}
+        for way, package in packages.items():
+            if way == "hpctrain" or package.can_run(case.hpctrain):
+                folder = prepare(case, scale * case.size, Path(name, way), package)
+                ways[way] = (case.hpctrain, folder, package)
+                if scale == SCALES[0]:
+                    measure(*ways[way])  # This fills the caches, such as that of numba's kernels.
+        ways["plain"] = (case.plain, Path(name, "hpctrain"), packages["hpctrain"])
+
+        results: Turns = {way: [] for way in ways}
+        order = list(ways)
         for _ in range(turns):
-            for way in WAYS:
+            for way in order:
+                command, folder, package = ways[way]
                 shutil.rmtree(folder / "runs", ignore_errors=True)  # or a script would resume
-                results[way].append(measure(getattr(case, way), folder))
+                results[way].append(measure(command, folder, package))
+            order.reverse()  # A drift of the machine's speed then favors no way.
     return results
+
+
+def _format_ratio(record: dict[str, Any], other_way: str, key: str = "seconds") -> str:
+    """Return the median of hpctrain's turns over that of another way, or "" if that did not run."""
+    if other_way not in record:
+        return ""
+    ours, other = (median(turn[key] for turn in record[way]) for way in ("hpctrain", other_way))
+    return f"{ours / other:.2f}"
 
 
 def format_table(records: list[dict[str, Any]]) -> str:
     """Return the manual's table, from the last record of each case and scale."""
     latest = {(record["case"], record["scale"]): record for record in records}
-
-    def medians(name: str, scale: int, key: str) -> list[float]:
-        return [median(turn[key] for turn in latest[name, scale][way]) for way in WAYS]
+    versions = {record["earlier_version"] for record in latest.values() if "earlier" in record}
+    header = ["Command", "Plain seconds", "Small", "Large", "Memory"]
+    if versions:
+        header += [f"{size}, over {' or '.join(sorted(versions))}" for size in ("Small", "Large")]
 
     rows = []
     for name in filter(lambda name: (name, SCALES[-1]) in latest, CASES):
-        small, large = (medians(name, scale, "seconds") for scale in SCALES)
-        ours_mib, plain_mib = medians(name, SCALES[-1], "mib")
-        ratios = [small[0] / small[1], large[0] / large[1], ours_mib / plain_mib]
-        rows.append([CASES[name].title, f"{large[1]:.1f}", *(f"{ratio:.2f}" for ratio in ratios)])
-    return markdown_table(["Command", "Plain seconds", "Small", "Large", "Memory"], rows)
+        small, large = (latest[name, scale] for scale in SCALES)
+        plain_s = median(turn["seconds"] for turn in large["plain"])
+        row = [CASES[name].title, f"{plain_s:.1f}"]
+        row += [_format_ratio(small, "plain"), _format_ratio(large, "plain")]
+        row += [_format_ratio(large, "plain", "mib")]
+        if versions:
+            row += [_format_ratio(small, "earlier"), _format_ratio(large, "earlier")]
+        rows.append(row)
+    return markdown_table(header, rows)
 
 
 def main() -> None:
@@ -86,16 +123,25 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("cases", nargs="*", default=list(CASES), help=", ".join(CASES))
     parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--earlier", type=Path, metavar="CHECKOUT", help="time this release too")
     parser.add_argument("--out", type=Path, default=Path(os.devnull), help="append the results")
     args = parser.parse_args()
+    if args.earlier and not (args.earlier / "hpctrain/__main__.py").is_file():
+        parser.error(f"--earlier {args.earlier}: must be the root of a checkout of hpctrain")
     commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], text=True).strip()
+    origin = {"commit": commit}
     records = []
-    for name in args.cases:
-        for scale in SCALES:
-            size = scale * CASES[name].size
-            record = {"case": name, "scale": scale, "size": size, "commit": commit}
-            records.append(record | run_case(CASES[name], size, args.turns))
-            append_result(args.out, records[-1])
+    with tempfile.TemporaryDirectory() as folder:
+        packages = {"hpctrain": Installed.copy(ROOT, Path(folder, "current"))}
+        if args.earlier:
+            packages["earlier"] = Installed.copy(args.earlier, Path(folder, "earlier"))
+            origin["earlier_version"] = packages["earlier"].read_version()
+        for name in args.cases:
+            for scale in SCALES:
+                record = {"case": name, "scale": scale, "size": scale * CASES[name].size}
+                turns = run_case(CASES[name], scale, args.turns, packages)
+                records.append(record | origin | turns)
+                append_result(args.out, records[-1])
     print(format_table(records))
 
 
