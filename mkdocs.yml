@@ -29,11 +29,11 @@ nav:
       - Choosing a method: methods/choosing.md
       - Ring all-reduce and Horovod: methods/ring-allreduce-and-horovod.md
       - Top-k and quantization: methods/gradient-compression.md
-      - Local SGD, OrthoLoCo, DiLoCo and SparseLoCo: methods/local-sgd-and-diloco.md
+      - Local SGD, OrthoLoCo and DiLoCo: methods/local-sgd-and-diloco.md
       - Multi-leader groups: methods/multi-leader-groups.md
-      - Leader SGD (research): methods/leader-sgd.md
       - Adaptive batch size: methods/adaptive-batch-size.md
       - Gradient diversity: methods/gradient-diversity.md
+      - Research methods: methods/research.md
   - Configurations:
       - Configuration files: guides/configuration.md
       - Datasets and models: guides/data-and-models.md
@@ -49,7 +49,6 @@ nav:
       - Migrating from Horovod, torchrun or submitit: guides/migrating.md
   - Clusters:
       - SLURM and PBS: guides/slurm-and-pbs.md
-      - Frozen code: guides/frozen-code.md
       - Site profiles and cluster checks: guides/site-profiles.md
       - Apptainer: guides/apptainer.md
       - GPUs: guides/gpus.md
@@ -63,14 +62,12 @@ nav:
       - Environment variables: reference/environment-variables.md
       - Metrics: reference/metrics.md
       - Run folder: reference/run-folder.md
-      - Support matrix and input limits: reference/support-matrix.md
-      - Patched functions: reference/patched-functions.md
+      - Support matrix: reference/support-matrix.md
       - Known problems: reference/known-problems.md
       - Glossary: reference/glossary.md
   - Benchmarks:
-      - Main results: benchmarks/index.md
+      - Hardware and methods: benchmarks/index.md
       - Slow networks: benchmarks/slow-networks.md
-      - Batch size: benchmarks/batch-size.md
       - Overhead: benchmarks/overhead.md
       - Scientific data: benchmarks/scientific-data.md
       - Fault injection: benchmarks/fault-injection.md
@@ -81,4 +78,6 @@ nav:
       - Architecture: development/architecture.md
       - Adding a method: development/add-a-method.md
       - Virtual cluster: development/virtual-cluster.md
+      - Patched functions: development/patched-functions.md
+      - Input limits: development/input-limits.md
       - Changelog: repository/CHANGELOG.md

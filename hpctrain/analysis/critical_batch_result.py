@@ -1,6 +1,6 @@
 """The request and result of `hpctrain calibrate`, and its calibration.json.
 
-See docs/methods/gradient-diversity.md.
+See docs/methods/research.md.
 """
 
 from __future__ import annotations

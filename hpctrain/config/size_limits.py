@@ -1,4 +1,4 @@
-"""Limits on a configuration's size, depth and integer length (docs/reference/support-matrix.md)."""
+"""Limits on a configuration's size, depth and integer length (docs/development/input-limits.md)."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ def check_csv_and_libsvm_files(source: Source) -> str:
         What has not been checked, as a phrase; "" if everything has.
 
     Raises:
-        DataError: a file is beyond a limit (docs/reference/support-matrix.md), or the rows that
+        DataError: a file is beyond a limit (docs/development/input-limits.md), or the rows that
             were read cannot be used.
         ConfigError: a key does not fit the table's columns.
     """

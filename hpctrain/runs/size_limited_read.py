@@ -1,6 +1,6 @@
 """Reads files that must fit into memory, up to a size limit. No torch, no MPI.
 
-The limits are listed in docs/reference/support-matrix.md.
+The limits are listed in docs/development/input-limits.md.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from benchmarks.convergence import (
     topk_adamw,
 )
 from benchmarks.figures import format_rate
-from benchmarks.speed import node_scaling, real_model_step, short_step
+from benchmarks.speed import node_scaling, real_model_step
 from benchmarks.speed.interfaces import __main__ as interfaces
 from tests.cluster.cluster import ROOT
 
@@ -30,11 +30,6 @@ def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert full_times.format_table() in SLOW_NETWORKS.read_text()
     assert text_classification.format_table() in SLOW_NETWORKS.read_text()
     assert real_model_step.format_table(STEPS) in OVERHEAD.read_text()
-
-
-def test_the_table_of_short_steps_is_that_of_the_stored_results():
-    results = json.loads((ROOT / "benchmarks/results/short_step.json").read_text())
-    assert short_step.format_table(results) in OVERHEAD.read_text()
 
 
 def test_the_table_of_whole_commands_is_that_of_the_stored_results():

@@ -11,7 +11,7 @@ import pytest
 
 from hpctrain.errors import EXIT_STOPPED
 
-GUIDE = Path(__file__).parents[2] / "docs/reference/patched-functions.md"
+GUIDE = Path(__file__).parents[2] / "docs/development/patched-functions.md"
 
 SETUP = """
 import json, multiprocessing, os, signal, sys, threading

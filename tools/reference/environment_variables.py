@@ -47,8 +47,8 @@ VARIABLES: dict[str, dict[str, str]] = {
         "HPCTRAIN_MPI_FIRST": "With `1`, `hpctrain train` and `hpctrain doctor` initialize MPI "
         "before they import PyTorch, which some Cray systems need.",
         "HPCTRAIN_REUSE_MEMORY": "On CPUs, `hpctrain train` lets glibc keep freed memory for the "
-        "next steps, which saves time and [raises the peak memory]"
-        "(../benchmarks/overhead.md#memory-reuse-on-cpus). `0` turns this off. So does a preloaded "
+        "next steps, which saves time and can raise the peak memory. "
+        "`0` turns this off, as for a run that barely fits. So does a preloaded "
         "allocator, a `MALLOC_*` variable, or a setting for malloc in `GLIBC_TUNABLES`. Scripts "
         "and the loader's workers are not affected.",
         "HPCTRAIN_EXIT_TIMEOUT": "The time that the other ranks get to finish after one rank has "

@@ -8,7 +8,7 @@ Every call takes a new sample at another offset, so the threshold cannot drift a
 When fewer than k elements exceed t (about one call in 500), the pass is repeated with a lower t.
 The result is always the exact top k; ties go to the lowest indices.
 
-docs/benchmarks/overhead.md gives the time on one core. The collected elements need memory. NumPy
+`benchmarks.speed.cpu_kernels` times it on one core. The collected elements need memory. NumPy
 also needs 5 bytes per element of a block, and a vector of the weights if there are any.
 
 The sampled threshold comes from Deep Gradient Compression (Lin et al. 2018, arXiv 1712.01887,

@@ -1,4 +1,4 @@
-"""Reads CSV and LIBSVM files in chunks, within the limits of docs/reference/support-matrix.md."""
+"""Reads CSV and LIBSVM files in chunks, within the limits of docs/development/input-limits.md."""
 
 from __future__ import annotations
 

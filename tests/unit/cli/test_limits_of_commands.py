@@ -1,4 +1,4 @@
-"""Commands refuse files and options beyond the limits of docs/reference/support-matrix.md."""
+"""Commands refuse files and options beyond the limits of docs/development/input-limits.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Inputs at a limit of docs/reference/support-matrix.md are read; inputs beyond it are refused."""
+"""Inputs at a limit of docs/development/input-limits.md are read; inputs beyond it are refused."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from hpctrain.runs.metrics import metric_name_checks
 from hpctrain.units import format_memory, parse_duration_s
 from tests.support.data_files import load as load_data
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/reference/support-matrix.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/development/input-limits.md"
 LIMITS = {
     "size of a TOML file": format_memory(size_limits.MAX_TOML_BYTES),
     "files in a chain": size_limits.MAX_BASE_FILES,
@@ -75,8 +75,7 @@ GOOD = 'data.kind = "synthetic"\nmodel.kind = "mlp"\nlr.base = 0.1\ntrain.steps 
 
 
 def test_the_documented_input_limits_match_the_code():
-    section = PAGE.read_text().partition("## Input limits")[2]
-    rows = dict(re.findall(r"^\| (?!input )(.+) \| (.+) \|$", section, re.M))
+    rows = dict(re.findall(r"^\| (?!input )(.+) \| (.+) \|$", PAGE.read_text(), re.M))
     assert len(rows) == len(LIMITS)
     for start, limit in LIMITS.items():
         stated = [text for name, text in rows.items() if name.startswith(start)]

@@ -72,7 +72,7 @@ def test_track_accepts_the_methods_of_a_script_on_a_page(code):
     [
         "ring-allreduce-and-horovod.md",
         "gradient-compression.md",
-        "leader-sgd.md",
+        "research.md",
         "adaptive-batch-size.md",
     ],
 )
@@ -85,7 +85,7 @@ def test_metrics_named_in_the_method_pages_exist_in_the_metrics_log(page):
 
 def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_example(tmp_path):
     (expected,) = load_config(DOCS.parents[1] / "configs/research/gpt-sparse.toml").run.sync
-    (tables,) = [text for text in blocks("local-sgd-and-diloco.md", "toml") if "sparseloco" in text]
+    (tables,) = [text for text in blocks("research.md", "toml") if "sparseloco" in text]
     (tmp_path / "my.toml").write_text(REST + tables)
     (shown,) = load_config(tmp_path / "my.toml").run.sync
     assert shown.model_dump(exclude={"kind"}) == expected.model_dump(exclude={"kind"})
