@@ -9,7 +9,8 @@ import re
 import warnings
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from itertools import chain, dropwhile, groupby, islice
+from functools import lru_cache
+from itertools import dropwhile, groupby, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -110,6 +111,8 @@ def _drop_repeated_headers(frame: Any, kwargs: dict[str, Any]) -> Any:
     repeats = frame
     for name in frame:
         if len(repeats) and isinstance(name, str) and not re.match(NAMELESS, name):
+            if frame[name].dtype.kind in "biuf":
+                return frame  # A name would have made it a text. Comparing would be slow.
             # The second file may begin with a byte-order mark, which also hides its quotes.
             repeats = repeats[repeats[name].isin([name, f"\ufeff{name}", f'\ufeff"{name}"'])]
     if len(repeats) in (0, len(frame)):
@@ -124,15 +127,23 @@ def choose_encoding(path: Path, named: str | None) -> str:
 
     Text in other encodings is almost never valid UTF-8, unless it is ASCII or has zero bytes.
     """
+    with DecompressingReader(path) as stream:
+        shown = find_encoding(stream.read(4))
+    if not named or str(named).lower() == "utf-8" or shown in ("utf-16", "utf-32"):
+        return shown  # UTF-16 and UTF-32 have these names if they have a byte-order mark.
+    status = path.stat()
+    version = (status.st_size, status.st_mtime_ns)
+    is_utf8 = shown.startswith("utf-8") and _is_utf8_beyond_ascii(path.resolve(), version)
+    return shown if is_utf8 else str(named)
+
+
+@lru_cache
+def _is_utf8_beyond_ascii(path: Path, _version: object) -> bool:
+    """Read each version of a file only once, since every step of sniffing asks for its encoding."""
     with DecompressingReader(path) as stream, suppress(UnicodeError):
-        start = stream.read(4)
-        shown = find_encoding(start)
-        if not named or str(named).lower() == "utf-8" or shown in ("utf-16", "utf-32"):
-            return shown  # UTF-16 and UTF-32 have these names if they have a byte-order mark.
-        texts = codecs.iterdecode(chain([start], stream.iter_chunks()), "utf-8")
-        if shown.startswith("utf-8") and sum(not text.isascii() for text in texts):
-            return shown
-    return str(named)
+        texts = codecs.iterdecode(stream.iter_chunks(), "utf-8")
+        return sum(not text.isascii() for text in texts) > 0
+    return False
 
 
 def clean_name(name: object) -> str:

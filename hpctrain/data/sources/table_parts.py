@@ -8,6 +8,7 @@ from pathlib import Path
 from hpctrain.data.config import NamedColumns, TextTable
 from hpctrain.data.file_patterns import base_folder, is_pattern, list_matches
 from hpctrain.data.required_files import find_required_files
+from hpctrain.data.sources.table_files import is_parquet
 from hpctrain.errors import DataError
 from hpctrain.units import join_truncated
 
@@ -16,7 +17,9 @@ _FORMAT = re.compile(r"\.(parquet|arrow|jsonl?|csv|tsv)(\.gz|\.bz2|\.xz)?$", re.
 _NO_ROWS = re.compile(r"(^|/)(_|(state|dataset_(dict|infos?))\.json$|cache-\w+\.arrow$)")
 """Matches what Spark and `datasets` write beside the rows."""
 _SPLIT = re.compile(r"(?<![a-z=])(train|test|val|dev|eval)(?:ing|id|idation|uation)?(?![a-z=])")
-"""Matches a split's name in a path. In a folder such as stage=test, it is a column's value."""
+"""Matches a split's name in a path."""
+_PARTITION = re.compile(r"([^/=]*)=([^/]*)/")
+"""Matches a folder that is named after a column and its value, such as stage=unit_test."""
 
 
 def find_tables(config: _Table) -> tuple[dict[str, Path], str]:
@@ -59,22 +62,28 @@ def _list_files(path: Path) -> list[Path]:
 def _list_tables(path: Path) -> list[Path]:
     """Return the files of `_list_files` without a folder's README and the like."""
     files = _list_files(path)
-    return [file for file in files if path.is_dir() and _FORMAT.search(file.name)] or files
+    if not path.is_dir():
+        return files
+    # Hive writes Parquet files without an extension.
+    return [file for file in files if _FORMAT.search(file.name) or is_parquet(file)] or files
 
 
 def _choose_split(config: _Table, key: str, path: Path, tables: list[Path]) -> list[Path]:
     """Return those tables of a folder or a pattern whose names fit the split of `key`."""
     folder = path if path.is_dir() else base_folder(path)
     filters_splits = "split" in str(config.options.get("filters")).lower()
+
+    def keep_split(partition: re.Match[str]) -> str:
+        return f"{partition[2]}/" if partition[1].endswith("split") and not filters_splits else ""
+
     named: dict[str, list[Path]] = {"train": [], "test": [], "val": [], "": []}
     for file in tables:
-        name = str(file.relative_to(folder)).lower()
-        words = _SPLIT.findall(name if filters_splits else name.replace("split=", ""))
+        words = _SPLIT.findall(_PARTITION.sub(keep_split, str(file.relative_to(folder)).lower()))
         named.get(words[-1] if words else "", named["val"]).append(file)
     held_out = named["val"] or named["test"]  # A published test split often lacks its labels.
     if key.startswith("test"):
         return held_out if held_out and named["train"] else tables
-    return (named["train"] or named[""] or tables) if held_out else tables
+    return (named["train"] or named[""] or held_out) if held_out else tables
 
 
 def _join_folder(path: Path, tables: list[Path]) -> list[Path]:

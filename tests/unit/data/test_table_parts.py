@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import gzip
 from pathlib import Path
 
@@ -53,9 +54,11 @@ GLUE = "train.jsonl validation.jsonl test.jsonl"
         ("a.csv b.csv", {"train": "d/*.csv", "test": "d/a.csv"}, "b.csv | a.csv"),
         ("10.csv 2.csv 1.tsv", {"train": ["d/*.csv", "d/1.tsv"]}, "2.csv 10.csv 1.tsv"),
         ("README.md data/train-0.parquet", {"train": "d"}, "data/train-0.parquet"),
+        ("train_val.csv test.csv", {"train": "d"}, "train_val.csv"),
         # These folders are one Parquet table each.
         ("_SUCCESS .0.crc 0.parquet 1.parquet", {"train": "d"}, "."),
         ("stage=test/0.parquet stage=live/0.parquet", {"train": "d"}, "."),
+        ("region=Centre-Val/0.parquet region=Corse/0.parquet", {"train": "d"}, "."),
     ],
 )
 def test_a_folder_or_pattern_gives_the_files_of_its_split(names, keys, expected):
@@ -66,6 +69,12 @@ def test_a_folder_or_pattern_gives_the_files_of_its_split(names, keys, expected)
         "| " * (key == "test") + str(f.relative_to(Path.cwd() / "d")) for key, f in files.items()
     ]
     assert " ".join(found) == expected
+
+
+def test_a_parquet_file_without_an_extension_belongs_to_its_folder():
+    for name in ("d/000000_0", "d/added.parquet"):
+        pandas.DataFrame({"t": ["a"], "y": [0.5]}).to_parquet(create(name))
+    assert find_tables(TextTable(train="d", **LABELED)) == ({"train": Path.cwd() / "d"}, "")
 
 
 def test_a_folder_with_two_formats_is_refused():
@@ -190,6 +199,15 @@ def test_the_whole_file_must_be_utf8(monkeypatch):
     texts = ["Ã©", "a" * 40, "é"]
     Path("t").write_text("\n".join(["t", *texts]), "cp1252")
     assert read_dataframe(Path("t"), {"encoding": "cp1252"})["t"].tolist() == texts
+
+
+def test_a_file_is_searched_for_utf8_only_once(monkeypatch):
+    searches = []
+    decode = codecs.iterdecode
+    monkeypatch.setattr(codecs, "iterdecode", lambda *args: searches.append(1) or decode(*args))
+    Path("t").write_text("t,y\na,1\n")
+    list(iter_frames(Path("t"), {"encoding": "cp1252"}, ["t"]))
+    assert len(searches) == 1
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
