@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,20 @@ def complete_best_entry(
 def complete_data_fields(fields: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of data_spec.json. Up to 0.12.0, a text table was tokenized otherwise."""
     return {"has_earlier_rules": True} | fields if "pad_token_id" in fields else fields
+
+
+def match_garbled_categories(
+    cells: Iterable[str], known: Container[str], encoding: str
+) -> dict[str, str]:
+    """Return the known category of each cell whose UTF-8 bytes spell that one in `encoding`.
+
+    Up to 0.12.0, a table in UTF-8 was read in the named encoding, so its run knows garbled texts.
+    """
+    matches = {}
+    for cell in cells:
+        with suppress(UnicodeError, LookupError):  # No run has read this cell in that way.
+            matches[cell] = cell.encode().decode(encoding).strip()
+    return {cell: text for cell, text in matches.items() if cell not in known and text in known}
 
 
 def lacks_image_classes(pretrained: Path) -> bool:

@@ -33,6 +33,7 @@ from hpctrain.data.sources.table_encoding import (
 from hpctrain.data.sources.table_parts import list_all_tables
 from hpctrain.data.text_table.samples import TokenRows
 from hpctrain.errors import DataError, UsageError, warn_user
+from hpctrain.migrations.run_files import match_garbled_categories
 from hpctrain.runs.data_description import DataDescription
 
 _MAX_LISTED = 12
@@ -170,6 +171,11 @@ def _read_table(
         if any(name not in texts or "" in cells for name, cells in kept.items()):
             chunk = next(chunk for position, chunk in copies if position == number)
             kept = copy_columns(path, chunk.reindex(frame.index), keep)
+        if encoding := options.get("encoding"):
+            for name in words.keys() & columns:
+                cells = frame[name].dropna().astype(str).unique()
+                if garbled := match_garbled_categories(cells, {*words[name]}, encoding):
+                    frame[name] = frame[name].astype(object).replace(garbled)
         parts = [
             _parse_categories(path, frame[name], words[name], matchable.get(name), warned)
             if name in words

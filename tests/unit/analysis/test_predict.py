@@ -142,6 +142,16 @@ def test_unknown_categories_and_empty_cells_keep_their_rows(beams, tmp_path, mon
     assert 'material holds "pine" in row 2, but training knew only oak, stél' in warnings[0]
 
 
+def test_a_run_that_knows_garbled_categories_still_recognizes_them(tmp_path):
+    table = make_table(32, 0)
+    table.to_csv(tmp_path / "new.csv", index=False)
+    table.replace("stél", "stÃ©l").to_csv(tmp_path / "garbled.csv", index=False)
+    data = {"kind": "table", "train": "garbled.csv", "targets": "sag"}
+    run = train(tmp_path, data | {"options": {"encoding": "cp1252"}}).folder
+    expected = predict(run, tmp_path / "garbled.csv")
+    pandas.testing.assert_frame_equal(predict(run, tmp_path / "new.csv"), expected)
+
+
 def test_kept_cells_are_copied_and_escaped_in_every_chunk(beams, tmp_path, monkeypatch):
     monkeypatch.setattr(inputs, "_TABLE_ROWS", 2)
     ids = ["01", "02", "NA", "-4", "a", "=1+1", "", "null", "b;@c"]
