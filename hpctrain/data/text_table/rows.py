@@ -90,6 +90,23 @@ def _find_header(path: Path, options: dict[str, Any], names: Collection[str]) ->
     return {"sep": ","} if is_prose else {}
 
 
+def refuse_unused_input(config: TextTable, path: Path) -> None:
+    """Raise a `ConfigError` if the prompt of Alpaca's or Dolly's layout lacks its second column."""
+    if config.prompt != "instruction":
+        return
+    for name in sorted({"input", "context"} - {*config.text_columns}):
+        try:
+            frame = next(iter_frames(path, config.options, ["instruction", name]), None)
+        except ConfigError:  # There is no such column.
+            continue
+        if frame is not None and not find_empty_cells(config, frame)[name].all():
+            raise ConfigError(
+                f'data.prompt = "instruction" leaves out the column {name} of {path}, on which '
+                f'the answers depend. Write prompt = ["instruction", "{name}"], or '
+                '["instruction"] to train without it'
+            )
+
+
 def find_empty_cells(config: TextTable, frame: Any) -> Any:
     """Return a DataFrame that is True for each needed cell that is missing, blank or an empty list.
 

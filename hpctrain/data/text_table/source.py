@@ -20,7 +20,7 @@ from hpctrain.data.sources.tokenizer import vocabulary_size
 from hpctrain.data.spec import DataSets, Spec
 from hpctrain.data.text_table.encoder import TextEncoder
 from hpctrain.data.text_table.row_functions import call_row_functions
-from hpctrain.data.text_table.rows import iter_frames
+from hpctrain.data.text_table.rows import iter_frames, refuse_unused_input
 from hpctrain.data.text_table.samples import TextSamples, TokenRows
 from hpctrain.data.text_table.targets import Split, split_table
 from hpctrain.data.text_table.text_format import TextFormat, prepare_tokenizer
@@ -133,6 +133,8 @@ def tokenize_table(
     Raises the errors of `load_text_table`.
     """
     splits, facts = split_table(config, files, form.model_classes)
+    if not is_resumed:
+        refuse_unused_input(config, files["train"])
     if facts["task"] == "regression" and not config.task:
         _refuse_possible_classes(config, splits["train"])
     encoder = TextEncoder(config, tokenizer, form, is_resumed=is_resumed)

@@ -148,6 +148,19 @@ def test_a_lost_part_refuses_a_new_run_but_no_resume(template, answer, message):
     assert learned(load_chat(template, converse("a", answer), fields=fields))
 
 
+@pytest.mark.parametrize("column", ["input", "context"])
+def test_a_new_run_does_not_lose_the_input_of_an_instruction(column):
+    tokenizer = make_tokenizer(chat_template=CHATML)
+    bare = {"instruction": "a", column: "", "output": "b"}
+    rows = [bare, bare | {column: "c"}]
+    keys = {"prompt": "instruction", "answer": "output"}
+    with pytest.raises(ConfigError, match=f"leaves out the column {column} of"):
+        load(tokenizer, rows, **keys)
+    fields = load(tokenizer, [bare], **keys).fields
+    assert len(load(tokenizer, rows, fields=fields, **keys).train) == 2
+    assert len(load(tokenizer, rows, prompt=["instruction"], answer="output").train) == 2
+
+
 def test_a_stored_run_keeps_its_tokens():
     chat = converse({"content": "a", "weight": 0}, "b")
     data = load_chat(CHATML, chat)
