@@ -33,6 +33,10 @@ _WINDOW_ROWS = 512
 """The rows that are sorted by length, so that a pass needs little padding."""
 _PASS_TOKENS = 16_384
 """The most tokens in one pass of the model, with padding and answers."""
+_ROWS_PER_TRAINED_ROW = 8
+"""The rows that fit in the memory of one in training, which keeps at least 16 vectors for each
+token and layer. A prediction keeps at most the key and the value.
+"""
 
 
 class TextPredictor:
@@ -44,6 +48,8 @@ class TextPredictor:
         self._config = run.data
         self._module: Any = model.module
         self._max_rows = model.batch_size
+        if run.evaluate.has_default_batch and not run.train.recompute:
+            self._max_rows = min(run.evaluate.batch, _ROWS_PER_TRAINED_ROW * model.batch_size)
         self._max_new_tokens = max_new_tokens or DEFAULT_NEW_TOKENS
         self._tokenizer, self._form = prepare_tokenizer(
             run.data,

@@ -101,6 +101,26 @@ def test_answers_are_those_of_the_pipeline(lora):
     assert lora or any(expected)
 
 
+def test_answers_are_written_for_more_rows_at_once_than_training_takes(monkeypatch):
+    import transformers
+
+    train("gpt", steps=1)
+    sizes = []
+    generate = transformers.GenerationMixin.generate
+
+    def counted(self, **inputs):
+        sizes.append(len(inputs["input_ids"]))
+        return generate(self, **inputs)
+
+    monkeypatch.setattr(transformers.GenerationMixin, "generate", counted)
+    monkeypatch.setattr(texts, "_WINDOW_ROWS", 100)
+    write_jsonl("new.jsonl", ROWS * 2)
+    one_row = "batch.micro_batch=1"
+    for settings in ([one_row], [one_row, "train.recompute=true"], ["evaluate.batch=5"]):
+        hpctrain.predict("run", "new.jsonl", set=settings, max_new_tokens=1)
+    assert sizes == [8, 4, *[1] * 12, 5, 5, 2]
+
+
 def test_a_pattern_or_folder_is_predicted_like_one_file():
     train("bert", steps=1)
     Path("parts").mkdir()
