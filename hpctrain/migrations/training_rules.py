@@ -45,6 +45,20 @@ def _method_has_earlier_rule(name: str, counters: Mapping[str, Counter]) -> bool
     return False
 
 
+def describe_gained_router_loss(counters: Mapping[str, Counter]) -> list[str]:
+    """Return the notice for a run that adds a router's loss, if its checkpoint did not.
+
+    Up to 0.12.0, pairs of inputs and targets lacked that loss. The version of state.json has not
+    risen for it, because all other runs have kept their rules.
+    """
+    if counters.get("router_loss"):
+        return []
+    return [
+        "this run began without the load-balancing loss of the model's routers, and continues "
+        "under today's training rules, which add it"
+    ]
+
+
 def allow_adam_rule(parts: Mapping[str, State], version: int) -> None:
     """Let top-k use the rule for Adam in a run that may be older than that rule, in place.
 

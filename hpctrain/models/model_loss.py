@@ -77,6 +77,14 @@ def add_router_loss(
     return loss_B + weight * router_loss * counts_B, correct_B
 
 
+def adds_router_loss(module: nn.Module, spec: Spec) -> bool:
+    """Return True if the built-in loss for pairs gets a load-balancing loss from this model."""
+    if spec.by_name or hasattr(module, "per_sample_loss"):
+        return False
+    model = _find_model(module)
+    return bool(_read_setting(model, "output_router_logits") and find_router_weight(model))
+
+
 def find_router_weight(model: Any) -> float | None:
     """Return the factor of a model's load-balancing loss; None if its config names none."""
     config = None if model is None else model.config.get_text_config()

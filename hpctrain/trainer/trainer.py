@@ -10,6 +10,8 @@ from hpctrain.batch.policy import Decision
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.data.loading.loader import RankBatch
 from hpctrain.errors import NonFinite
+from hpctrain.migrations.training_rules import describe_gained_router_loss
+from hpctrain.models.model_loss import adds_router_loss
 from hpctrain.models.training_modes import modes_state_dict
 from hpctrain.runs.checkpoint.rank_consistency_check import RankConsistencySpec
 from hpctrain.state import State
@@ -193,6 +195,8 @@ class Trainer:
             counters["data"] = ctx.data_fingerprint
         if ctx.budget:
             counters |= ctx.budget.lr_schedule_state_dict(ctx.clock)
+        if adds_router_loss(ctx.flat.module, ctx.spec):
+            counters["router_loss"] = True
         counters |= ctx.unused_params.never_used_state_dict()
         counters |= modes_state_dict(ctx.flat)
         replica_of_rank = " ".join(map(str, ctx.replicas.replica_of_rank))
@@ -217,6 +221,8 @@ class Trainer:
         self.checkpoint_config_toml = str(counters.get("settings", ""))
         self.checkpoint_data_fingerprint = str(counters.get("data", ""))
         ctx.unused_params.load_never_used_state(counters)
+        if adds_router_loss(ctx.flat.module, ctx.spec):
+            ctx.warnings += describe_gained_router_loss(counters)
         if ctx.budget:
             ctx.budget.load_lr_schedule_state(counters, ctx.clock)
 

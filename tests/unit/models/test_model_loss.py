@@ -267,6 +267,18 @@ def test_pairs_get_the_router_loss_and_no_second_shift(ignored):
     torch.testing.assert_close(hpctrain.load("run").state_dict(), plain.state_dict())
 
 
+def test_a_run_that_gains_the_router_loss_is_told_once(monkeypatch):
+    def count_notices(steps):
+        data = {"kind": f"{__name__}:load_windows", "args": {}, "n_outputs": 32}
+        train(configure("MixtralForCausalLM", "", data=data, train={"steps": steps}))
+        return Path("run/metrics.jsonl").read_text().count("began without the load-balancing loss")
+
+    with monkeypatch.context() as earlier:
+        earlier.setattr("hpctrain.trainer.trainer.adds_router_loss", lambda *_: False)
+        count_notices(1)
+    assert [count_notices(2), count_notices(3)] == [1, 1]
+
+
 def test_pairs_are_refused_for_another_problem_type_unless_the_loss_is_the_users():
     settings = {"problem_type": "multi_label_classification"}
     data = {"kind": f"{__name__}:load_tensors", "args": {"job": "several"}, "task": "regression"}
