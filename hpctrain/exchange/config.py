@@ -355,7 +355,7 @@ class TopkSettings(Scoped):
 
     density: float = Field(default=0.01, gt=0.0, le=1.0)
     """Fraction of each bucket's elements that each node sends per step. If it is not set, kind =
-    "topk" with Adam or AdamW on more than two nodes chooses between 2 % and 5 %, and also chooses
+    "topk" with Adam or AdamW on several nodes chooses between 2 % and 5 %, and also chooses
     `dense_steps`, `low_rank`, `index` and `values`.
     """
     dense_steps: int | None = Field(default=None, ge=0)

@@ -96,7 +96,7 @@ class Method:
 
     def for_job(self, optimizer: str, nodes: int, steps: float) -> Method:
         """Return the method with the costs of the settings that it chooses for a job."""
-        if self.name != "topk" or optimizer != "adamw" or nodes <= 2:
+        if self.name != "topk" or optimizer != "adamw" or nodes == 1:
             return self
         density = choose_density(nodes, MAX_RANK)
         dense_share = choose_dense_steps(steps) / steps

@@ -43,6 +43,7 @@ class AdamBookkeeping:
 
     Attributes:
         rule: None until `enable` succeeds, and in a run that began without the rule.
+        gpu_models: The names of the ranks' GPU models; none on CPUs.
     """
 
     def __init__(self, flat: FlatModel, comm: Communicator, kernels: MatrixKernels) -> None:
@@ -50,7 +51,7 @@ class AdamBookkeeping:
         self.rule: AdamRule | None = None
         self._flat = flat
         self._comm = comm
-        self._gpu_models = gather_gpu_models(comm, flat.grads_P.device)
+        self.gpu_models = gather_gpu_models(comm, flat.grads_P.device)
         self._snapshot: _Snapshot | None = None
         self._lacks_tables = False
         """True from loading a checkpoint without the lookup tables until they are found."""
@@ -83,10 +84,10 @@ class AdamBookkeeping:
         # Each rank expands the factors and computes log4's weights itself. The bits of such
         # products and sums depend on the GPU's model, so the replicas would drift apart.
         decodes_with_weights = self.rule is not None and config.values == "log4"
-        if len(self._gpu_models) > 1 and (has_low_rank_part or decodes_with_weights):
+        if len(self.gpu_models) > 1 and (has_low_rank_part or decodes_with_weights):
             raise MixedGpusError(
                 'top-k\'s low-rank part and values = "log4" need GPUs of one model, but this job '
-                f"has {', '.join(self._gpu_models)}. Ask the scheduler for one model, or start a "
+                f"has {', '.join(self.gpu_models)}. Ask the scheduler for one model, or start a "
                 "new run with a density of your own, which turns these defaults off"
             )
         if self.rule:

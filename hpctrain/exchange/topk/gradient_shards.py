@@ -35,7 +35,7 @@ from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
 from hpctrain.exchange.topk.density_schedule import DensityWarmup
-from hpctrain.exchange.topk.node_defaults import with_largest_defaults
+from hpctrain.exchange.topk.node_defaults import list_possible_settings
 from hpctrain.exchange.topk.partial_sums import PartialSums
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.optimizer import AdamW
@@ -460,11 +460,10 @@ class GradientShards:
             )
         if max_k:
             inbox_bytes = self.collective.inbox_bytes(n, max_k, self._coding)
-            # Whether the run has the defaults for many nodes is known only after construction.
-            largest = with_largest_defaults(self.config)
-            k = largest.count(n, largest.density)
-            for_defaults = self.collective.inbox_bytes(n, k, largest.coding)
-            inbox_bytes = max(inbox_bytes, for_defaults)
+            # Whether the run has the defaults for Adam is known only after construction.
+            for settings in list_possible_settings(self.config):
+                k = settings.count(n, settings.density)
+                inbox_bytes = max(inbox_bytes, self.collective.inbox_bytes(n, k, settings.coding))
             residual_bytes = vector_bytes if self.adam else 0
         else:
             inbox_bytes = vector_bytes

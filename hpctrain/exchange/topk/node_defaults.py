@@ -2,7 +2,7 @@
 
 With a fixed global batch, a node's gradient becomes mostly noise as nodes are added. Its largest
 elements then say little about the sum, and the signal waits in two or three residuals in a row. The
-first steps suffer most from that delay. So a run on more than two nodes sends more elements, in
+first steps suffer most from that delay. So a run on several nodes sends more elements, in
 cheaper formats, and begins with dense steps (`dense_start.py`). After them, it sends each matrix's
 leading directions at once (`low_rank.py`).
 
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
 
 _Config = TypeVar("_Config", bound="ExchangeSettings")
 
-_MIN_SENDERS = 3
 _PERCENT_PER_SENDER = 1
 _MAX_PERCENT = 5
 MAX_RANK = 8
@@ -36,11 +35,12 @@ _WARMUPS_PER_START = 4 / 3
 """The start outlasts the learning rate's warm-up by a third, since its peak is most sensitive."""
 _MAX_DENSE_SHARE = 0.1
 _KEYS = ("density", "index", "values", "dense_steps", "dense_share", "low_rank")
+_KEYS_FOR_LIKE_GPUS = ("density", "index", "values", "low_rank")
 _COUNTER_PREFIX = "chosen_"
 
 
 def choose_density(n_senders: int, mean_rank: float = 0.0) -> float:
-    """Return the density for Adam on this many selecting nodes, if there are more than two.
+    """Return the density for Adam on this many selecting nodes.
 
     `mean_rank` is the rank that the size of the model's matrices allows, on average.
     """
@@ -115,7 +115,7 @@ class NodeDefaults:
         names_other_format = any(key in named and getattr(config, key) != v for key, v in formats)
         is_set_by_user = names_other_format or bool(named & {"density", "warmup_steps"})
         self.chosen = {}
-        if config.takes_node_defaults and n_senders >= _MIN_SENDERS and not is_set_by_user:
+        if config.takes_node_defaults and n_senders > 1 and not is_set_by_user:
             mean_rank = self._mean_rank(MAX_RANK if config.low_rank is None else config.low_rank)
             self.chosen = {
                 "density": choose_density(n_senders, mean_rank),
@@ -148,6 +148,18 @@ class NodeDefaults:
             unset.pop("dense_share", None)
         return config.model_copy(update=unset)
 
+    def reset_for_unlike_gpus(self, config: _Config) -> _Config:
+        """Return a result of `apply_to` without the chosen low-rank part and compact formats.
+
+        GPUs of different models would decode those differently. The density is reset with them,
+        because the buffers have no room for the chosen one in longer formats.
+        """
+        chosen = self.chosen or {}
+        fields = type(config).model_fields
+        # A run's own configuration file names the chosen keys, so only their values can tell.
+        keys = [k for k in _KEYS_FOR_LIKE_GPUS if k in chosen and getattr(config, k) == chosen[k]]
+        return config.model_copy(update={key: fields[key].default for key in keys})
+
     @property
     def counters(self) -> dict[str, Any]:
         """The entries that a checkpoint stores, and that `load_counters` reads."""
@@ -162,6 +174,12 @@ class NodeDefaults:
         self.has_begun |= bool(counters.get("step"))
 
 
-def with_largest_defaults(config: TopkSettings) -> TopkSettings:
-    """Return the settings with the longest messages that any run may have chosen."""
-    return NodeDefaults({"density": _MAX_PERCENT / 100, **_COMPACT_FORMATS}).apply_to(config)
+def list_possible_settings(config: TopkSettings) -> list[TopkSettings]:
+    """Return the settings with the longest messages that a run with this `config` may get."""
+    defaults = NodeDefaults({"density": _MAX_PERCENT / 100, **_COMPACT_FORMATS})
+    largest = defaults.apply_to(config)
+    if config.values != _COMPACT_FORMATS["values"]:
+        return [largest]
+    # The configuration file of a resumed run names its choice, which unlike GPUs would reset.
+    named = NodeDefaults({key: getattr(config, key) for key in _KEYS_FOR_LIKE_GPUS})
+    return [largest, named.reset_for_unlike_gpus(config)]

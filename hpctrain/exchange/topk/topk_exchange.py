@@ -218,12 +218,20 @@ class TopkExchange(Exchange):
         self.adam_rule = self._adam.rule
         self._chosen = self._defaults.chosen
         """The choice that is in effect."""
-        self._chosen_config = config = self._defaults.apply_to(self._config)
+        config = self._defaults.apply_to(self._config)
+        if self._resets_choice:
+            config = self._defaults.reset_for_unlike_gpus(config)
+        self._chosen_config = config
         self._step.low_rank = self._make_low_rank_part(config)
         self._adam.use_settings(config, has_low_rank_part=self._step.low_rank is not None)
         self._shards.use_settings(config, self._adam.weights)
         self._policy.counts.restore_tuned_counts({})  # the next step sets each k again
         self.algorithm = self._describe_algorithm()
+
+    @property
+    def _resets_choice(self) -> bool:
+        """True on two nodes with unlike GPUs. More nodes are refused, since they would lose more."""
+        return bool(self._chosen) and self._job_senders <= 2 and len(self._adam.gpu_models) > 1
 
     def _make_low_rank_part(self, config: TopkSettings) -> LowRankPart | None:
         """Return the low-rank part, or None if no matrix has one. Local."""
@@ -539,6 +547,8 @@ class TopkExchange(Exchange):
             text += f"; {self._routing.note}"
         if self.adam_rule and self.selects:
             text += "; with the rule for Adam"
+        if self._resets_choice:
+            text += "; without a low-rank part, because the job has GPUs of several models"
         return text
 
 

@@ -446,6 +446,24 @@ def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refu
     assert isinstance(refused.value.__cause__, MixedGpusError)
 
 
+@pytest.mark.parametrize("stored", [{}, {"density": 0.02, "low_rank": 8, **COMPACT}], ids=str)
+def test_two_nodes_with_unlike_gpus_train_without_the_chosen_part(stored, monkeypatch):
+    def run(names, **keys):
+        remaining = iter(names)
+        monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: next(remaining))
+        config = Topk(gives="gradient", dense_below=20, dense_steps=0, **keys)
+        return on_nodes([0, 1], run_on_device, "cuda", config, None, int)[0][0]
+
+    with one_gpu(monkeypatch):
+        with_nccl(monkeypatch)
+        plain_P = run(["H200", "H200"], density=0.01)
+        assert not torch.equal(run(["H200", "H200"]), plain_P)
+        if stored:  # a resumed run, whose configuration file names its choice
+            chosen = partial(NodeDefaults, stored)
+            monkeypatch.setattr("hpctrain.exchange.topk.topk_exchange.NodeDefaults", chosen)
+        assert torch.equal(run(["H200", "A100"], **stored), plain_P)
+
+
 def digest_of_replicated_work(kernel):
     """Hash all that each rank computes itself from the summed factors."""
     layout = plan_bases(dict(enumerate([(1031, 523)] * 2)), 4)

@@ -33,9 +33,9 @@ def chosen_for(config, n_senders=8, shapes=((768, 768), (768,))):
 
 
 def test_the_density_rises_with_the_nodes_to_five_percent():
-    assert [choose_density(nodes) for nodes in (3, 4, 5, 256)] == [0.03, 0.04, 0.05, 0.05]
+    assert [choose_density(nodes) for nodes in (2, 3, 4, 5, 256)] == [0.02, 0.03, 0.04, 0.05, 0.05]
     assert Topk().density == 0.01
-    assert chosen_for(Topk().for_loop(""), 2) == {}
+    assert chosen_for(Topk().for_loop(""), 1) == {}
 
 
 @pytest.mark.parametrize(
@@ -124,12 +124,13 @@ def test_keys_that_contradict_each_other_are_refused(keys, message):
 @pytest.mark.parametrize(
     ("keys", "node_of", "groups", "density"),
     [
-        ({}, [0, 0, 1, 1], None, None),
+        ({}, [0, 0, 0, 0], None, None),
+        ({}, [0, 0, 1, 1], None, 0.02),
         ({}, [0, 0, 1, 2], None, 0.03),
         ({"hierarchy": False}, [0, 0, 1, 1], None, 0.04),
         ({}, [0, 1, 2, 3], "nodes:2", 0.04),
     ],
-    ids=["two nodes", "three nodes", "ranks", "two groups"],
+    ids=["one node", "two nodes", "three nodes", "ranks", "two groups"],
 )
 def test_the_selecting_nodes_or_ranks_count(keys, node_of, groups, density):
     def program(comm):
