@@ -3,6 +3,7 @@
     python -m benchmarks.convergence.distilgpt2 tune 1e-4 2e-4 4e-4
     python -m benchmarks.convergence.distilgpt2 train horovod16 hpctrain powersgd --seed 11
     python -m benchmarks.convergence.distilgpt2 train horovod16 hpctrain --seed 12 --until-target
+    python -m benchmarks.convergence.distilgpt2 train hpctrain earlier --earlier CHECKOUT
     python -m benchmarks.convergence.distilgpt2 table
 
 All methods train configs/shakespeare-distilgpt2-topk.toml, but the clock takes the place of its
@@ -10,8 +11,9 @@ number of steps.
 
 `tune` tries learning rates of dense training in one process. `train` gives each method the same
 time, and needs root and an idle core for each node. The target is Horovod's final loss with the
-same seed. `benchmarks.speed.real_model_step` shows that float16 is Horovod's faster format. All
-commands need `transformers`, and `hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
+same seed. `benchmarks.speed.real_model_step` shows that float16 is Horovod's faster format. The
+method `earlier` is the hpctrain of another checkout. All commands need `transformers`, and
+`hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
 """
 
 from __future__ import annotations
@@ -33,12 +35,14 @@ from benchmarks.convergence.peers import launch
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.convergence.whole_runs import ROOT, Result, read_results, store_result
 from benchmarks.faults.harness.results_file import markdown_table
+from benchmarks.speed.harness import train_command
+from benchmarks.speed.real_model_step import VARIABLES
 from hpctrain.builders.data import load_datasets
 from hpctrain.config.loader import load_config
 from hpctrain.config.toml_write import config_to_toml
 from hpctrain.data.spec import DataSets
 from hpctrain.transport.threads import run_threads
-from tests.cluster.cluster import ClusterError
+from tests.cluster.cluster import Cluster, ClusterError
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -50,6 +54,8 @@ BUDGET_S = 465
 HELD_OUT_WINDOWS = 32
 SEEDS = (11, 12, 13)
 BASELINE = "horovod16"
+EARLIER = "earlier"
+LABELS = launch.LABELS | {EARLIER: "hpctrain 0.12.0"}
 
 Runs = dict[str, dict[int, Result]]
 """Results by method and seed."""
@@ -83,11 +89,11 @@ def try_learning_rate(rate: float) -> None:
     store_result(LOG, {"method": "tuning", "rate": rate, "curve": [[TUNING_STEPS, None, loss]]})
 
 
-def config_text(seed: int, budget_s: float, end_loss: float) -> str:
-    """Return the example, with a clock that sets the learning rate and ends the job."""
+def list_settings(seed: int, budget_s: float, end_loss: float) -> list[str]:
+    """Return the changes to the example: a clock that sets the learning rate and ends the job."""
     job = distilgpt2_job.__name__
     args = f"budget_s={budget_s}, end_loss={end_loss}"
-    settings = [
+    return [
         f"seed={seed}",
         f'model={{kind="{job}:TimedFineTuning", args={{{args}}}}}',
         f'lr.schedule="{job}:follow_clock"',
@@ -95,11 +101,31 @@ def config_text(seed: int, budget_s: float, end_loss: float) -> str:
         "train.steps=100000",
         "evaluate.every_epochs=0.0",
     ]
-    return config_to_toml(load_config(distilgpt2_job.EXAMPLE, settings).run)
+
+
+def run_method(
+    cluster: Cluster, folder: Path, method: str, settings: Sequence[str], earlier: Path | None
+) -> None:
+    """Train the example with these settings. `earlier` is the checkout of that method."""
+    example = distilgpt2_job.EXAMPLE
+    if method not in ("hpctrain", EARLIER):
+        config = config_to_toml(load_config(example, settings).run)
+        launch.run_job(cluster, folder, method, config, per_node=1)
+        return
+    # A resolved copy would name the density, and top-k would then choose no defaults.
+    checkout = earlier if earlier and method == EARLIER else ROOT
+    variables = [*VARIABLES, f"MASTER_ADDR={cluster.plan.address('node1')}"]
+    command = ["env", *variables, f"PYTHONPATH={checkout}"]
+    command += train_command(example, launch.OUT, settings)
+    print(cluster.run(command, ranks=NODES, per_node=1, timeout_s=1200, cwd=folder))
 
 
 def fine_tune(
-    methods: Sequence[str], seed: int, until_target: bool, budget_s: float = BUDGET_S
+    methods: Sequence[str],
+    seed: int,
+    until_target: bool,
+    budget_s: float = BUDGET_S,
+    earlier: Path | None = None,
 ) -> None:
     """Run one job for each method, and store its result.
 
@@ -115,9 +141,9 @@ def fine_tune(
             result_file = folder / distilgpt2_job.RESULT_FILE
             ends_early = until_target and method != BASELINE
             end_loss = target_loss(read_fine_tunings(), seed) if ends_early else 0.0
-            config = config_text(seed, budget_s, end_loss)
+            settings = list_settings(seed, budget_s, end_loss)
             try:
-                launch.run_job(cluster, folder, method, config, per_node=1)
+                run_method(cluster, folder, method, settings, earlier)
             except ClusterError:  # to mpirun, an exit in the middle of a step is a failure
                 if not result_file.exists():
                     raise
@@ -128,7 +154,7 @@ def fine_tune(
 
 def read_fine_tunings(log: Path = LOG) -> Runs:
     """Return the last fine-tuning of each method and seed."""
-    runs: Runs = {method: {} for method in launch.LABELS}
+    runs: Runs = {method: {} for method in LABELS}
     for result in read_results(log):
         if "seed" in result:
             runs[result["method"]][result["seed"]] = result
@@ -173,7 +199,7 @@ def format_table() -> str:
         step = format_seconds([median(run["step_s"]) for run in by_seed.values()], digits=2)
         reached = format_seconds(seconds_to_target(runs, method))
         final_loss = f"{by_seed[SEEDS[0]]['curve'][-1][2]:.3f}"
-        rows.append([launch.LABELS[method], str(len(by_seed)), setup, step, reached, final_loss])
+        rows.append([LABELS[method], str(len(by_seed)), setup, step, reached, final_loss])
     header = ["Method", "Seeds", "Set-up", "A step", "Time to Horovod's final loss"]
     return markdown_table([*header, f"Final loss of seed {SEEDS[0]}"], rows)
 
@@ -188,7 +214,7 @@ def draw(results: Path) -> Figure:
         _, seconds, losses = zip(*by_seed[SEEDS[0]]["curve"], strict=True)
         style = ".-" if method == "hpctrain" else ".--"
         color = colors.get(method, figures.BLACK)
-        panel.plot(seconds, losses, style, color=color, label=launch.LABELS[method])
+        panel.plot(seconds, losses, style, color=color, label=LABELS[method])
     target = target_loss(runs, SEEDS[0])
     panel.axhline(target, color=figures.GREY, zorder=0, label="Horovod's final loss")
     panel.set(xlabel="Seconds of training", ylabel="Held-out loss")
@@ -201,16 +227,20 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     commands.add_parser("table")
     train = commands.add_parser("train")
-    train.add_argument("methods", nargs="+", choices=launch.LABELS)
+    train.add_argument("methods", nargs="+", choices=LABELS)
     train.add_argument("--seed", type=int, default=SEEDS[0])
     train.add_argument("--until-target", action="store_true", help="end at Horovod's final loss")
+    train.add_argument("--earlier", type=Path, metavar="CHECKOUT", help="of release 0.12.0")
     commands.add_parser("tune").add_argument("rates", nargs="+", type=float)
     args = parser.parse_args()
     if args.command == "tune":
         for rate in args.rates:
             try_learning_rate(rate)
     elif args.command == "train":
-        fine_tune(args.methods, args.seed, args.until_target)
+        if (EARLIER in args.methods) != bool(args.earlier):
+            parser.error("give the method `earlier` together with --earlier CHECKOUT")
+        earlier = args.earlier and args.earlier.resolve()
+        fine_tune(args.methods, args.seed, args.until_target, earlier=earlier)
     else:
         print(format_table())
 

@@ -25,7 +25,7 @@ LOG = ROOT / "benchmarks/results/embedding_table.jsonl"
 METHODS = {
     "dense": None,
     "topk": {},
-    "one-percent": {"density": 0.01},  # the default of two nodes
+    "one-percent": {"density": 0.01},
     "no-part": {"low_rank": 0},
     "plain": {"rule": "plain"},
 }

@@ -130,22 +130,22 @@ def run_trainer(cluster: Cluster, folder: Path) -> Result:
     return {"method": "Trainer", "seconds": seconds} | result
 
 
-def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float, low_rank: int) -> Result:
+def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float) -> Result:
     """Return the seconds, the steps and the validation loss of `hpctrain train`."""
     settings = [f"seed={seed}", f"train.epochs={epochs}"]
     if len(cluster.plan.names) > 1:
-        settings += ['exchange.kind="topk"', f"exchange.low_rank={low_rank}"]
+        settings.append('exchange.kind="topk"')
     seconds = time_command(cluster, folder, train_command("config.toml", "run", settings))
     rows = read_results(folder / "run/metrics.jsonl")
     final = [row for row in rows if row["kind"] == "eval"][-1]
-    method = f"hpctrain, `low_rank = {low_rank}`" if low_rank else "hpctrain"
-    return {"method": method, "seconds": seconds, "loss": final["loss"], "steps": final["step"]}
+    return {"method": "hpctrain", "seconds": seconds, "loss": final["loss"], "steps": final["step"]}
 
 
 def format_table() -> str:
-    """Return every stored run, in the order in which they ran."""
+    """Return the last stored run of each program, on each number of nodes."""
+    latest = {(run["nodes"], run["method"]): run for run in read_results(LOG)}
     rows = []
-    for run in read_results(LOG):
+    for run in latest.values():
         setup = [str(run["nodes"]), run["method"], str(run["steps"])]
         rows.append([*setup, f"{run['loss']:.3f}", f"{run['seconds']:.0f} s"])
     return markdown_table(["Nodes", "Program", "Steps", "Final loss", "Time"], rows)
@@ -157,7 +157,6 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, choices=(1, 2), default=2)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--epochs", type=float, default=1.0, help="of hpctrain")
-    parser.add_argument("--low-rank", type=int, default=0, help="two nodes choose none")
     args = parser.parse_args()
     if args.command == "table":
         print(format_table())
@@ -167,7 +166,7 @@ def main() -> None:
         if args.command == "trainer":
             result = run_trainer(cluster, folder)
         else:
-            result = run_hpctrain(cluster, folder, args.seed, args.epochs, args.low_rank)
+            result = run_hpctrain(cluster, folder, args.seed, args.epochs)
     store_result(LOG, {"nodes": args.nodes, "seed": args.seed} | result)
 
 

@@ -117,7 +117,7 @@ _TOPK = ['exchange={kind="topk", dense_below=4096}', "topology.groups=auto"]
 METHODS = {
     "dense": [],
     "topk": _TOPK,
-    "one-percent": [*_TOPK, "exchange.density=0.01"],  # the default of two nodes
+    "one-percent": [*_TOPK, "exchange.density=0.01"],
     "no-part": [*_TOPK, "exchange.low_rank=0"],
     "plain": [*_TOPK, "exchange.gives=gradient", "exchange.rule=plain"],
     "update": [*_TOPK, "exchange.gives=update"],

@@ -159,7 +159,7 @@ def train(name: str, way: str, address: str) -> None:
         from hpctrain.exchange import Topk
 
         model = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        steps = hpctrain.track(model, optimizer, exchange=Topk()).steps(n_steps)
+        steps = hpctrain.track(model, optimizer, exchange=Topk(density=0.01)).steps(n_steps)
 
     data, _ = samples(name)
     for _ in steps:

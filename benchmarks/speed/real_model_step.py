@@ -10,7 +10,7 @@ Each case names a model, a virtual cluster, and the ways to train that it compar
     many        the same with the settings that top-k chooses for AdamW on many nodes
     int4        `hpctrain train` with 4-bit gradients
     dense       `hpctrain train` with the dense all-reduce through Horovod
-    script      a DDP script with bucket views and `hpctrain.track(..., exchange=Topk())`
+    script      a DDP script with bucket views and top-k at 1%
     horovod     Horovod's own DistributedOptimizer; horovod16 sends float16
     powersgd    DDP with PyTorch's PowerSGD hook
 
@@ -132,8 +132,11 @@ LOOP_WAYS = ("plain", "script", "horovod", "horovod16", "powersgd")
 _GROUPS_AND_DIVERSITY = ["topology.groups=auto", "batch.measure=on"]
 TRAINER_WAYS = {
     "dense": ['exchange={kind="dense", dense_backend="horovod"}'],
-    "full": ['exchange={kind="topk", dense_backend="horovod"}', *_GROUPS_AND_DIVERSITY],
-    # Two nodes would not choose these settings. They have no dense start here.
+    "full": [
+        'exchange={kind="topk", density=0.01, dense_backend="horovod"}',
+        *_GROUPS_AND_DIVERSITY,
+    ],
+    # Top-k's defaults for AdamW, but without a dense start, and with the algorithm of many nodes.
     "many": [
         'exchange={kind="topk", density=0.02, low_rank=8, index="elias_fano", values="log4"}',
         "exchange.algorithm=owner",
