@@ -356,12 +356,13 @@ class TopkSettings(Scoped):
     density: float = Field(default=0.01, gt=0.0, le=1.0)
     """Fraction of each bucket's elements that each node sends per step. If it is not set, kind =
     "topk" with Adam or AdamW on several nodes chooses between 2 % and 5 %, and also chooses
-    `dense_steps`, `low_rank`, `index` and `values`.
+    `dense_steps`, `low_rank`, `index` and `values`. For a language model on two nodes, it chooses
+    only `dense_steps`.
     """
     dense_steps: int | None = Field(default=None, ge=0)
     """Number of optimizer steps at the start that send all elements: in 4 bits with error feedback,
     or in float32 with gives = "update" or feedback = false. By default there are none, unless top-k
-    chooses `density`. It then takes 30, or a third more than the learning rate's warm-up, but at
+    chooses for Adam. It then takes 30, or a third more than the learning rate's warm-up, but at
     most a tenth of the run.
     """
     dense_share: float | None = Field(default=None, gt=0.0, le=1.0)

@@ -72,6 +72,7 @@ class GptModule(nn.Module):
     def __init__(self, config: Gpt, context: int, vocabulary: int) -> None:
         super().__init__()
         self.token = nn.Embedding(vocabulary, config.d_model)
+        self.token.is_output_layer = True  # type: ignore[assignment]  # for top-k's defaults
         self.position = nn.Embedding(context, config.d_model)
         self.dropout = nn.Dropout(config.dropout)
         self.layers = nn.ModuleList(_TransformerBlock(config) for _ in range(config.n_layer))

@@ -40,6 +40,7 @@ from hpctrain.data.non_iid_partition import partition_dataset
 from hpctrain.data.spec import DataSets, Samples
 from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.residual_clipping import ResidualClipping
+from hpctrain.exchange.topk.lookup_tables import has_vocabulary_layer
 from hpctrain.exchange.topk.node_defaults import NodeDefaults
 from hpctrain.models.loss import parameter_dtype
 from hpctrain.noise.estimator_choice import choose_noise_estimator
@@ -300,7 +301,8 @@ class TrainingContext:
 
     def _prepare_node_defaults(self, stored: dict[str, State] | None) -> NodeDefaults:
         """Return top-k's choice of a resumed run, or tell it the length of a new one."""
-        defaults = NodeDefaults(shapes=self.flat.shapes)
+        is_language_model = has_vocabulary_layer(self.flat.module)
+        defaults = NodeDefaults(shapes=self.flat.shapes, is_language_model=is_language_model)
         if stored is not None:
             defaults.load_counters(stored.get("exchange", State()).counters)
             return defaults

@@ -110,14 +110,26 @@ def test_the_start_follows_the_length_and_the_warm_up(tables, steps, tmp_path, c
     assert f"after {steps} dense steps" in capfd.readouterr().out
 
 
-@pytest.mark.parametrize(
-    ("tables", "nodes"),
-    [({}, 2), ({"optimiser": {"kind": "sgd"}, "exchange": TOPK | {"gives": "gradient"}}, 3)],
-    ids=["two nodes", "sgd"],
-)
-def test_two_nodes_and_sgd_keep_the_earlier_defaults(tables, nodes):
-    folder = trained(TREE | tables, list(range(nodes))).folder
+def test_sgd_keeps_the_earlier_defaults():
+    tables = {"optimiser": {"kind": "sgd"}, "exchange": TOPK | {"gives": "gradient"}}
+    folder = trained(TREE | tables, THREE).folder
     assert (saved_settings(folder), count_dense_steps(folder)) == (EARLIER, 0)
+
+
+def test_a_language_model_on_two_nodes_takes_only_the_start_and_keeps_that(tmp_path):
+    np.save(tmp_path / "tokens.npy", np.random.default_rng(0).integers(2000, size=900, dtype="u2"))
+    data = {"kind": "text", "root": str(tmp_path), "train": "tokens.npy", "tokens": "uint16"}
+    tree = TREE | {
+        "data": data | {"vocabulary_size": 2000, "context": 4},
+        "model": {"kind": "gpt", "n_layer": 1, "n_head": 1, "d_model": 8},
+        "batch": {"batch_global": 6},
+    }
+    folder = tmp_path / "run"
+    for nodes, steps in ((2, 6), (3, 8)):
+        train(tree | {"train": {"steps": steps}}, nodes, folder)
+        assert saved_settings(folder) == (0.01, "block16", "float16", 1)
+        assert count_dense_steps(folder) == 1
+        assert is_run_complete(folder, load_config_from_dict(tree | {"train": {"steps": steps}}))
 
 
 def test_replicas_of_unequal_size_share_the_choice_of_the_largest(tmp_path):
@@ -154,7 +166,7 @@ def test_a_run_keeps_its_settings_on_other_nodes_and_at_another_length(before, a
     short = TREE | {"train": {"steps": 6}}
     train(short, before, tmp_path)
     begun = saved_settings(tmp_path)
-    assert begun[0] == {8: 0.05, 2: 0.01, 4: 0.04}[before]
+    assert begun[0] == {8: 0.05, 2: 0.02, 4: 0.04}[before]
     train(short | {"train": {"steps": 8}}, after, tmp_path)
     assert saved_settings(tmp_path) == begun
     sixth, _, last = lines(tmp_path)[5:]
@@ -304,7 +316,7 @@ def test_a_script_keeps_its_settings_on_other_nodes_and_at_another_length(before
     run_script(tmp_path, before, length=10, stop_at=2)
     _, shares = run_script(tmp_path, after, length=50, stop_at=5)
     assert count_dense(shares) == 0
-    sent = math.ceil({4: 0.04, 2: 0.01}[before] * 1280) + 56  # of the matrices, and all biases
+    sent = math.ceil({4: 0.04, 2: 0.02}[before] * 1280) + 56  # of the matrices, and all biases
     assert lines(tmp_path)[-1]["density"] == pytest.approx(sent / (1280 + 56))
 
 

@@ -35,6 +35,7 @@ from hpctrain.exchange.bucket_sizing import BucketSizing, without_bucket_sizing
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.dense_allreduce import has_gpu_residual
 from hpctrain.exchange.topk.adam_bookkeeping import has_adam_rule
+from hpctrain.exchange.topk.lookup_tables import has_vocabulary_layer
 from hpctrain.exchange.topk.momentum_warning import (
     describe_coupled_decay,
     describe_unreachable_momentum,
@@ -155,7 +156,9 @@ class LoopExchange(ABC):
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
         trained_shapes = (p.shape for p in whole_parameters if p.requires_grad)
-        self._node_defaults = NodeDefaults(shapes=trained_shapes)
+        self._node_defaults = NodeDefaults(
+            shapes=trained_shapes, is_language_model=has_vocabulary_layer(model)
+        )
         self._read_progress: Callable[[], tuple[int, int]] | None = None
         self._prints_at_update = False
         """True until rank 0 has printed the settings that top-k has chosen. That waits for the

@@ -35,7 +35,7 @@ al. 2021 (HiTopKComm, arXiv 2010.10458).
     traffic.py                    the bytes that a step sends
     bucket_bundles.py             which buckets share their messages
     sparse_or_dense_choice.py     k per bucket, and sparse or dense
-    node_defaults.py              the settings for Adam on many nodes
+    node_defaults.py              the settings for Adam on several nodes
     dense_start.py                the dense first steps, in 4 bits
     start_schedule.py             when these steps end
     low_rank.py                   each matrix's leading directions, sent beside top-k

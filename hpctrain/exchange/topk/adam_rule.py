@@ -33,7 +33,7 @@ from hpctrain.compress.topk.matrices import (
 )
 from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.exchange.topk.lookup_tables import LookupTableFinder
+from hpctrain.exchange.topk.lookup_tables import MIN_VOCABULARY_ASPECT, LookupTableFinder
 from hpctrain.optimizer.first_moment import FirstMoment
 from hpctrain.params.dtensor import local_shard
 from hpctrain.params.flat import FlatModel
@@ -44,8 +44,6 @@ _SQUARES_DECAY = 0.99
 _MIN_SENT_PER_ROW = 0.2
 """Elements per step. A running mean over 100 steps then rests on 20 from each node."""
 _MIN_STARVED_SHARE = 0.25
-_MIN_VOCABULARY_ASPECT = 5
-"""The rows per column from which a matrix may be an output layer. Hidden layers have up to 4."""
 
 
 class AdamRule:
@@ -88,7 +86,7 @@ class AdamRule:
         self.matrices = Matrices(shapes)
         self._matrices = self.matrices.by_position
         self._tall = {
-            i for i, m in self._matrices.items() if m.height >= _MIN_VOCABULARY_ASPECT * m.width
+            i for i, m in self._matrices.items() if m.height >= MIN_VOCABULARY_ASPECT * m.width
         }
         self._factors_F = flat.grads_P.new_empty(self.matrices.n_lines)
         self.arrivals: Arrivals | None = None

@@ -27,6 +27,26 @@ _MIN_UNTOUCHED_COLUMNS = 0.8
 _ROUNDING = 1e-5
 _CLEAR_DIFFERENCE = 1e-2
 """Relative differences between two ranks' norms."""
+MIN_VOCABULARY_ASPECT = 5
+"""The rows per column from which a matrix may be an output layer. Hidden layers have up to 4."""
+_MIN_VOCABULARY = 2000
+
+
+def has_vocabulary_layer(model: nn.Module) -> bool:
+    """Return True if the model trains an output layer over a vocabulary.
+
+    This is needed before the first gradient, so it misses an embedding that a model multiplies by
+    itself, unless that sets `is_output_layer`.
+    """
+    for layer in model.modules():
+        if not (isinstance(layer, nn.Linear) or getattr(layer, "is_output_layer", False)):
+            continue
+        for weight in layer.parameters():
+            if weight.requires_grad and weight.ndim == 2:
+                rows, columns = weight.shape
+                if rows >= max(_MIN_VOCABULARY, MIN_VOCABULARY_ASPECT * columns):
+                    return True
+    return False
 
 
 class LookupTableFinder:

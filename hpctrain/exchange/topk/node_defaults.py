@@ -6,6 +6,9 @@ first steps suffer most from that delay. So a run on several nodes sends more el
 cheaper formats, and begins with dense steps (`dense_start.py`). After them, it sends each matrix's
 leading directions at once (`low_rank.py`).
 
+On two nodes, a language model takes only the dense start. The other settings slow its steps on a
+CPU, and did not lower its loss there.
+
 docs/benchmarks/slow-networks.md has the measurements. This module does not import torch.
 """
 
@@ -84,6 +87,7 @@ class NodeDefaults:
     Args:
         chosen: The first value of that attribute.
         shapes: The shapes of the trained parameters; of the whole ones, if the model is sharded.
+        is_language_model: The result of `lookup_tables.has_vocabulary_layer`.
 
     Attributes:
         chosen: The values by key; empty if the run keeps the keys' own defaults, and None before
@@ -92,8 +96,13 @@ class NodeDefaults:
     """
 
     def __init__(
-        self, chosen: Mapping[str, Any] | None = None, shapes: Iterable[Sequence[int]] = ()
+        self,
+        chosen: Mapping[str, Any] | None = None,
+        shapes: Iterable[Sequence[int]] = (),
+        *,
+        is_language_model: bool = False,
     ) -> None:
+        self._is_language_model = is_language_model
         self._matrices = [(s[0], math.prod(s[1:])) for s in shapes if len(s) > 1 and all(s)]
         self.chosen = chosen
         self.has_begun = False
@@ -115,15 +124,19 @@ class NodeDefaults:
         names_other_format = any(key in named and getattr(config, key) != v for key, v in formats)
         is_set_by_user = names_other_format or bool(named & {"density", "warmup_steps"})
         self.chosen = {}
-        if config.takes_node_defaults and n_senders > 1 and not is_set_by_user:
-            mean_rank = self._mean_rank(MAX_RANK if config.low_rank is None else config.low_rank)
-            self.chosen = {
-                "density": choose_density(n_senders, mean_rank),
-                "dense_steps": self._dense_steps,
-                "dense_share": _MAX_DENSE_SHARE,
-                "low_rank": MAX_RANK if mean_rank else 0,
-                **_COMPACT_FORMATS,
-            }
+        if n_senders == 1 or is_set_by_user or not config.takes_node_defaults:
+            return
+        start = {"dense_steps": self._dense_steps, "dense_share": _MAX_DENSE_SHARE}
+        if n_senders == 2 and self._is_language_model:
+            self.chosen = start
+            return
+        mean_rank = self._mean_rank(MAX_RANK if config.low_rank is None else config.low_rank)
+        self.chosen = {
+            "density": choose_density(n_senders, mean_rank),
+            "low_rank": MAX_RANK if mean_rank else 0,
+            **start,
+            **_COMPACT_FORMATS,
+        }
 
     def _mean_rank(self, max_rank: int) -> float:
         """Return the matrices' affordable rank, averaged over their elements."""

@@ -231,7 +231,8 @@ class TopkExchange(Exchange):
     @property
     def _resets_choice(self) -> bool:
         """True on two nodes with unlike GPUs. More nodes would lose too much, and are refused."""
-        return bool(self._chosen) and self._job_senders <= 2 and len(self._adam.gpu_models) > 1
+        has_compact_formats = (self._chosen or {}).get("values") == "log4"
+        return has_compact_formats and self._job_senders <= 2 and len(self._adam.gpu_models) > 1
 
     def _make_low_rank_part(self, config: TopkSettings) -> LowRankPart | None:
         """Return the low-rank part, or None if no matrix has one. Local."""

@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 
 import pytest
+import torch
 from contract.rig import ExchangeCase, ExchangeRig
 from pydantic import ValidationError
+from torch import nn
 
 from hpctrain.cli.print_config import config as print_config
 from hpctrain.config.loader import load_config
 from hpctrain.exchange import Auto, Topk
+from hpctrain.exchange.topk.lookup_tables import has_vocabulary_layer
 from hpctrain.exchange.topk.node_defaults import (
     NodeDefaults,
     choose_dense_steps,
@@ -24,9 +27,9 @@ from tests.support.golden_run import MLP
 COMPACT = {"index": "elias_fano", "values": "log4"}
 
 
-def chosen_for(config, n_senders=8, shapes=((768, 768), (768,))):
+def chosen_for(config, n_senders=8, shapes=((768, 768), (768,)), **keys):
     """Return the keys that the choice changes."""
-    defaults = NodeDefaults(shapes=shapes)
+    defaults = NodeDefaults(shapes=shapes, **keys)
     defaults.choose(config, n_senders)
     before = config.model_dump()
     return {key: value for key, value in defaults.apply_to(config) if value != before[key]}
@@ -51,6 +54,30 @@ def test_the_density_rises_with_the_nodes_to_five_percent():
 def test_the_density_falls_only_as_far_as_the_part_makes_up_for(shapes, keys, density, low_rank):
     chosen = keys | chosen_for(Topk(**keys).for_loop(""), shapes=shapes)
     assert (chosen["density"], chosen["low_rank"]) == (density, low_rank)
+
+
+@pytest.mark.parametrize(
+    ("layer", "expected"),
+    [
+        (lambda: nn.Linear(768, 50257), True),
+        (lambda: nn.Linear(768, 50257).requires_grad_(False), False),
+        (lambda: nn.Embedding(30522, 384), False),
+        (lambda: nn.Linear(768, 3072), False),
+        (lambda: nn.Linear(10, 512), False),
+    ],
+    ids=["output layer", "frozen", "table", "hidden layer", "few inputs"],
+)
+def test_a_trained_output_layer_over_a_vocabulary_marks_a_language_model(layer, expected):
+    with torch.device("meta"):
+        assert has_vocabulary_layer(nn.Sequential(nn.Linear(4, 4), layer())) == expected
+
+
+def test_a_language_model_gets_more_than_the_start_only_on_more_than_two_nodes():
+    start = {"dense_steps": 30, "dense_share": 0.1}
+    config = Topk().for_loop("")
+    assert chosen_for(config, 2, is_language_model=True) == start
+    common = start | {"density": 0.02, "low_rank": 8, **COMPACT}
+    assert chosen_for(config, 3, is_language_model=True) == chosen_for(config, 2) == common
 
 
 def test_a_table_gets_one_direction_and_a_small_head_nearly_all():
