@@ -17,6 +17,13 @@ _SUBJECT = {"seed": True, "model": True, "data": {"kind", "args"}}
 """The keys that tell two files' experiments apart in a named folder. The data's paths are not among
 them, because the data may have been copied, and a resume compares their samples.
 """
+_LATER_DEFAULTS = (
+    ("lr", "warmup_steps", None),
+    ("data", "system", ""),
+    ("data", "system_prompt", ""),
+    ("exchange", "gpu_kernel", "auto"),
+)
+"""The defaults that are newer than 0.12.0. They must not change the checksums of stored runs."""
 
 
 def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | None) -> Launch:
@@ -30,7 +37,16 @@ def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | 
 
 
 def _compute_checksum(loaded: LoadedConfig, keys: set[str] | dict[str, Any]) -> str:
-    text = json.dumps(redact_config(loaded.run.model_dump(include=keys)), default=str)
+    values = loaded.run.model_dump(include=keys)
+    for name, key, default in _LATER_DEFAULTS:
+        section = values.get(name, {})
+        if key not in section or section[key] != default:
+            continue
+        if section.get("kind") == "dense":  # it had this key already, with another default
+            section[key] = "torch"
+        else:
+            del section[key]
+    text = json.dumps(redact_config(values), default=str)
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 

@@ -240,6 +240,20 @@ def test_a_configuration_continues_its_run_when_edited_but_not_that_of_another_f
         assert matching.choose_own_run(later, [stopped, done], [stopped]) == expected
 
 
+@pytest.mark.parametrize(
+    ("name", "overrides", "checksum"),
+    [
+        ("digits", [], "fcfb2f243be1471f"),
+        ("digits", ["exchange.kind=topk"], "f6c7b1a7047337d9"),
+        ("instruction-tuning", [], "ee3e330a6cb40166"),
+    ],
+)
+def test_a_configuration_has_the_checksum_that_0_12_0_stored(name, overrides, checksum):
+    """Otherwise a copy of the file would begin a new run. New keys go into `_LATER_DEFAULTS`."""
+    loaded = load_config(DIGITS.with_stem(name), overrides)
+    assert describe_configured_launch(loaded, None).settings == checksum
+
+
 def test_a_restart_finds_the_run_whose_folder_has_an_earlier_time(monkeypatch):
     monkeypatch.setattr("hpctrain.runs.lock.select_run_folder.has_checkpoint", lambda _: True)
     earlier = store(launch("", **slurm(700)), Path("out/2025-01-31/23-59-00/fold1"))
