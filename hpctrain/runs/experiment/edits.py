@@ -17,7 +17,6 @@ from hpctrain.runs.experiment.job_identity import JobIdentity
 from hpctrain.runs.experiment.launch_record import Launch
 from hpctrain.runs.experiment.matching import format_continue_option, has_script_ended
 from hpctrain.runs.experiment.source_files import SourceFile, list_edited_files
-from hpctrain.runs.schedulers.registry import SCHEDULERS
 from hpctrain.runs.status import read_status
 
 NEW_RUN_VAR = "HPCTRAIN_NEW_AFTER_EDIT"
@@ -71,6 +70,8 @@ def _is_unattended(
     """Return True unless a person has queued the job after the edits, as far as that is known."""
     if find_submission_time_s() is not None:  # `hpctrain submit` has looked for earlier edits
         return True
+    from hpctrain.runs.schedulers.registry import SCHEDULERS  # most launches never need it
+
     scheduler = SCHEDULERS["slurm" if "SLURM_JOB_ID" in os.environ else "pbs"]
     queued_s = scheduler.get_queue_time_s(job.id)
     if queued_s is not None:
