@@ -142,6 +142,8 @@ class FrameworkCheckpointer:
         self.note_saved = manager.listener.untracked.note_saved
         self.loaders = manager.loaders.values()
         """The tracked wrappers of the framework's data loaders."""
+        self.is_resized = manager.state.rescaler.is_resized
+        """True if an epoch has another number of batches than at the checkpoint."""
         self.warn = manager.warnings.warn
         self.is_ignored = manager.warnings.is_ignored
         for name, loader in manager.loaders.items():

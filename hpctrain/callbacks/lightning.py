@@ -167,7 +167,8 @@ class Track(Callback):  # type: ignore[misc] # Lightning need not be installed
             tracker.note_open_end()
         self._lock = None
         checkpoint = lock.run.checkpoint
-        if checkpoint and checkpoint.size != communicator_or_world(self._comm).size:
+        has_other_ranks = checkpoint and checkpoint.size != communicator_or_world(self._comm).size
+        if has_other_ranks or tracker.is_resized:
             state.continue_after_batch(max(loader.batch for loader in tracker.loaders))
         tracker.allow_pruned_parameters()
         if fetcher.length is None:

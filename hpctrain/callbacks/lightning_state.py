@@ -85,7 +85,7 @@ class LightningTrainerState:
         self.saved = {"loops": saved["loops"], "pruned": saved.get("pruned", [])}
 
     def continue_after_batch(self, batch: int) -> None:
-        """Set the epoch's batch counters to the loader's position on another world size.
+        """Set the epoch's batch counters to the loader's position, if its length has changed.
 
         Otherwise the epoch would have more or fewer steps than its schedule expects.
         """

@@ -105,7 +105,8 @@ def track(  # noqa: D417 - `hpctrain.track` explains the other arguments
     state.save_to_json(str(Path(callback.resume_dir.name, _TRAINER_STATE_FILE)))
     callback.resume_step = state.global_step
     callback.patch("_load_from_checkpoint", lambda *_: None)  # on_train_begin restores the model
-    if lock.run.checkpoint.size != communicator_or_world(comm).size:
+    has_other_batches = state.train_batch_size not in (None, trainer.args.train_batch_size)
+    if has_other_batches or lock.run.checkpoint.size != communicator_or_world(comm).size:
         callback.follow_new_epoch_length()
     return callback.resume_dir.name
 
@@ -169,7 +170,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         """The global step after which the Trainer resumes."""
         self._stopped_early = self._ended = False
         self._steps_per_epoch = 0
-        """The updates in an epoch if the world size has changed since the checkpoint, else 0."""
+        """The updates in an epoch if that may have changed since the checkpoint, else 0."""
         self._attributes: AttributeCheckpointer | None = None
         self._patches = ExitStack()
 
@@ -195,7 +196,7 @@ class _ResumeCallback(TrainerCallback):  # type: ignore[misc] # transformers nee
         self.patch("_init_training_state", init_resized_state)
 
     def _align_step_and_loader(self, args: Any, state: Any, loader: PositionTrackingLoader) -> None:
-        """Make the step count and the loader's position agree on another world size. Local."""
+        """Make the step count and the loader's position agree on a new epoch length. Local."""
         n_accumulated = args.gradient_accumulation_steps
         if args.max_steps <= 0:  # training by epochs; with max_steps, the old count stays
             state.global_step = int(state.epoch) * self._steps_per_epoch

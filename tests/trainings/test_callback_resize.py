@@ -23,7 +23,7 @@ from tests.support.framework_runs import Noisy, net, run, stop
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
-def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3):
+def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3, size=1):
     """Return the epoch and the learning rate of each batch."""
     import lightning as L
 
@@ -52,11 +52,11 @@ def lightning(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs
         accumulate_grad_batches=accumulate, callbacks=[Track(out=out, comm=comm)], logger=False,
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
-    trainer.fit(Module(), DataLoader(Noisy(batches)))
+    trainer.fit(Module(), DataLoader(Noisy(batches), size))
     return steps
 
 
-def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3):
+def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epochs=3, size=1):
     """Do the same as `lightning`, with the Trainer's own linear schedule."""
     import transformers as hf
 
@@ -76,8 +76,8 @@ def transformers(comm, out, batches, accumulate, stop_at=None, max_steps=-1, epo
     steps = []
     args = hf.TrainingArguments(
         str(out.parent / "hf"), num_train_epochs=epochs, max_steps=max_steps, learning_rate=0.02,
-        per_device_train_batch_size=1, gradient_accumulation_steps=accumulate, save_strategy="no",
-        use_cpu=True, report_to=[], disable_tqdm=True,
+        per_device_train_batch_size=size, gradient_accumulation_steps=accumulate,
+        save_strategy="no", use_cpu=True, report_to=[], disable_tqdm=True,
     )  # fmt: skip
     trainer = hf.Trainer(
         Model(), args, train_dataset=Noisy(batches), data_collator=lambda x: {"x": torch.stack(x)}
@@ -128,6 +128,17 @@ def test_an_extended_run_follows_the_schedule_of_its_new_length(fit, stop_at, tm
     run(fit, tmp_path / "parts", 4, 1, stop_at)
     assert run(fit, tmp_path / "parts", 4, 1, epochs=5) == whole[stop_at or 12 :]
     assert not read_resume_warnings(tmp_path / "parts")
+
+
+@pytest.mark.parametrize("fit", FITS)
+@pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1)])
+def test_the_schedule_ends_with_a_run_that_has_another_batch_size(fit, old, new, tmp_path):
+    whole = run(fit, tmp_path / "whole", 8, 1, size=new)
+    assert run(fit, tmp_path / "parts", 8, 1, 12 // old, size=old) is None
+    epochs, rates = zip(*run(fit, tmp_path / "parts", 8, 1, size=new), strict=True)
+    expected_epochs, expected_rates = zip(*whole[12 // new :], strict=True)
+    assert epochs == expected_epochs
+    assert rates[1:] == pytest.approx(expected_rates[1:])
 
 
 @pytest.mark.cross_product

@@ -1,4 +1,4 @@
-"""Measures how a new world size changes the batches per epoch, and converts step counts."""
+"""Measures how a new world size or batch size changes an epoch's batches, and converts steps."""
 
 from __future__ import annotations
 
@@ -62,6 +62,8 @@ class EpochScale:
             self.loop_decides = str(last_loop) in ends
         changes = self._compare_loader(loaders, old_ranks, comm.size)
         self._broadcast_comparison(comm)
+        if old_ranks == comm.size:
+            return f"a loader has another batch size{changes}"
         return f"the world size was {old_ranks} and is now {comm.size}{changes}"
 
     def follows_world_size(self, old: int, new: int, steps_per_epoch: float) -> bool:

@@ -67,7 +67,7 @@ class LoopIndexConverter:
         if loop is _Loop.UNSCALED or not self._schedules.do_all_follow:
             self._warnings.warn(
                 "changed",
-                f"track.steps continues at {moved} of {end} on another world size. If its end "
+                f"track.steps continues at {moved} of {end} with other batches. If its end "
                 "depends on the world size, the training or its schedule ends too early or too "
                 "late. Keep the number of steps: `batch_size = global_batch_size // world_size`",
             )

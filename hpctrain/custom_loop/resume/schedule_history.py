@@ -46,6 +46,16 @@ class ScheduleHistory:
             self.counts_epochs = counts_epochs
         self.length = float(end)
 
+    def is_rest(self, old: Any, new: Any, step: int) -> bool:
+        """Return True if a scheduler at `step` is given only the rest of its `old` length.
+
+        A script with its own resume code does that, as in `T_max=epochs - start_epoch`.
+        """
+        if not (type(old) is int and 0 < step < old and self.length and self.length_ratio == 1):
+            return False
+        n_finished = step * self.length // old  # in iterations of the outermost loop
+        return bool(new == old - step or new == old - old * n_finished / self.length)
+
     def load_record(self, record: LoopRecord, *, is_restart: bool) -> None:
         """Read the declarations of the job that wrote a checkpoint."""
         # The first job's settings stand in for those that a checkpoint lacks.

@@ -78,7 +78,9 @@ class ScheduleMover:
             is_affected = is_resized and schedule.may_count_batches and not counts_epochs
             if is_affected and not self._is_prepared:
                 self._prepare(name, schedule)
-            if is_affected and schedule.step:
+            # A loop over `steps` whose new end is unexplained stays at its step, like its schedule.
+            has_new_end = self._history.length_ratio != 1 and not self._history.counts_epochs
+            if is_affected and schedule.step and not (has_new_end and name in self._unexplained):
                 self._refuse_two_changes(name, schedule)
             elif not schedule.moved:
                 self._follow_declaration(name, schedule)
@@ -90,6 +92,8 @@ class ScheduleMover:
         """Compute a scheduler's state at its present step, if the user has changed its settings."""
         history = self._history
         changes = schedule.find_changes(history)
+        if changes and all(history.is_rest(*pair, schedule.step) for pair in changes.values()):
+            return
         shown = [f"{key} was {old} and is now {new}" for key, (old, new) in changes.items()]
         text = "; ".join(shown[:_MAX_SHOWN]) or "the run has another length"
         if not schedule.can_replay:
@@ -121,8 +125,8 @@ class ScheduleMover:
         if cancel_out or name in self._unexplained:
             self._refuse(
                 schedule,
-                "it counts batches, and both the number of epochs and the world size have changed",
-                "Change the epochs first, on the checkpoint's number of ranks",
+                "it counts batches, and both the number of epochs and their batches have changed",
+                "Change the epochs first, with the checkpoint's batch size and number of ranks",
             )
 
     def _refuse(
@@ -179,7 +183,7 @@ class ScheduleMover:
             self._warnings.warn(
                 "changed",
                 f"{schedule.label} steps more than once per epoch, and "
-                "the number of batches in an epoch has changed with the world size. hpctrain "
+                "the number of batches in an epoch has changed. hpctrain "
                 "cannot tell how long the schedule should now be, so it may end too early or too "
                 "late. If it is a function of the step, as a LambdaLR is, write before "
                 "scheduler.step(): `scheduler.last_epoch = epoch * len(loader) + loader.batch - 1` "

@@ -82,7 +82,12 @@ class ScheduleRescaler:
             old_ranks: The world size of the checkpoint.
             record: The loops of the checkpoint.
         """
-        if old_ranks != self._comm.size:
+        has_other_batches = any(
+            loader.restored_state["fingerprint"]["batch size"] != loader.wrapped_batch_size
+            for loader in self._loaders.values()
+            if "fingerprint" in loader.restored_state
+        )
+        if old_ranks != self._comm.size or self._comm.broadcast_json(has_other_batches):
             changes = self._scale.measure(self._comm, self._loaders, old_ranks, record)
             _report(self._comm, changes)
 

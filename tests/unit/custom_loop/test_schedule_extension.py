@@ -223,6 +223,48 @@ def test_a_length_that_the_loop_changes_survives_a_resume(is_given, tmp_path):
     assert launch(script, tmp_path / "parts") == launch(script, tmp_path / "whole")
 
 
+@pytest.mark.parametrize("per_epoch", [True, False])
+def test_the_rest_of_a_length_is_no_new_length(per_epoch, tmp_path):
+    def rest(optimizer, length):
+        return lr.CosineAnnealingLR(optimizer, length * 3 // 4)  # one of four epochs is done
+
+    expected = train(None, lr.CosineAnnealingLR, 4, per_epoch=per_epoch)
+    first = train(tmp_path, lr.CosineAnnealingLR, 4, 5, per_epoch=per_epoch)
+    assert first + train(tmp_path, rest, 4, per_epoch=per_epoch) == expected
+
+
+@pytest.mark.parametrize("batch_size", [2, 8])
+def test_a_schedule_ends_with_the_run_after_a_change_of_the_batch_size(batch_size, tmp_path):
+    def script(job, size):
+        job.loader = torch.utils.data.DataLoader(torch.ones(32, 4), batch_size=size)
+        scheduler = lr.CosineAnnealingLR(job.optimizer, 4 * len(job.loader))
+        rates = []
+        with job.track(scheduler=scheduler) as track:
+            for _ in track.epochs(4):
+                job.train(scheduler.step)
+                rates += scheduler.get_last_lr()
+        return rates
+
+    launch(script, tmp_path, 11, size=4)
+    rates = launch(script, tmp_path, size=batch_size)[0][2]
+    assert rates == pytest.approx([0.05 * (1 + np.cos(np.pi * n / 4)) for n in (2, 3, 4)])
+
+
+def test_more_steps_with_another_batch_size_get_the_longer_schedule(tmp_path):
+    def script(job, size, steps):
+        job.loader = torch.utils.data.DataLoader(torch.ones(512, 4), batch_size=size)
+        scheduler = lr.CosineAnnealingLR(job.optimizer, steps)
+        with job.track(scheduler=scheduler) as track:
+            for _, inputs in zip(track.steps(steps), job.loader, strict=False):
+                job.loss(inputs).backward()
+                job.optimizer.step()
+                scheduler.step()
+        return scheduler.T_max, scheduler.last_epoch
+
+    launch(script, tmp_path, size=2, steps=8)
+    assert launch(script, tmp_path, size=4, steps=24)[0][2] == (24, 24)
+
+
 def test_a_schedulers_progress_that_the_script_loads_is_no_new_length(tmp_path):
     def loading(optimizer, steps):
         scheduler = OwnStep(optimizer, steps)
@@ -263,7 +305,7 @@ def test_more_epochs_on_more_ranks_are_refused_until_one_changes_first(
     resizing.job(tmp_path / "run", 1, lr.CosineAnnealingLR, 3)
     monkeypatch.setattr(resizing, "EPOCHS", epochs)
     refused = shutil.copytree(tmp_path / "run", tmp_path / "copy")  # the script keeps its lock
-    with pytest.raises(RankError, match="both the number of epochs and the world size"):
+    with pytest.raises(RankError, match="both the number of epochs and their batches"):
         resizing.job(refused, 2, lr.CosineAnnealingLR)
     resizing.job(tmp_path / "run", 1, lr.CosineAnnealingLR, 2)
     rates = resizing.job(tmp_path / "run", 2, lr.CosineAnnealingLR, 3)
