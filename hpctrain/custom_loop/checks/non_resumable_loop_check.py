@@ -162,6 +162,10 @@ def _is_certain(loop: ast.For, call: ast.Call, frame: FrameType, length: int | N
     limit = look_up_setting(call.args[-1], parse_frame_source(frame), frame)
     if limit is None or any(isinstance(node, (ast.Break, ast.Return)) for node in ast.walk(loop)):
         return False
+    match loop.body[0]:
+        case ast.If(ast.Compare(ast.Name(index)), [ast.Continue()]):
+            if index == ast.unparse(loop.target):  # the script skips its earlier steps by itself
+                return False
     if frame.f_lineno > (loop.iter.end_lineno or 0):  # the body fetches the batch
         # A loop over micro-batches steps only under a condition, and is never interrupted.
         calls = (line.value for line in loop.body if isinstance(line, ast.Expr))

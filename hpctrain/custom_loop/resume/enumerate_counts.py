@@ -139,8 +139,10 @@ def _enumerate(iterable: Iterable[Any], start: int = 0) -> Iterator[tuple[int, A
     """Stand in for the built-in `enumerate` while a job resumes."""
     if torch.compiler.is_compiling() or (counts := _resuming.get(threading.get_ident())) is None:
         return enumerate(iterable, start)
-    # A function that asks for `first_batch` may add it to the count itself.
-    instructions = dis.get_instructions(sys._getframe(1).f_code)
+    # A function that asks for `first_batch`, or is given it, may add it to the count itself.
+    frames = islice(traceback.walk_stack(sys._getframe(1)), 2)
+    scripts = (frame for frame, _ in frames if not _name_module(frame).startswith("hpctrain."))
+    instructions = (each for frame in scripts for each in dis.get_instructions(frame.f_code))
     is_own = ("LOAD_ATTR", "first_batch") in ((each.opname, each.argval) for each in instructions)
     return chain.from_iterable(counts.count_on(iter(iterable), start, keeps_start=is_own))
 

@@ -75,6 +75,8 @@ class ChangeFinder:
         self._repeated_guards = roles.list_repeated_guards(scopes.values())
         self._places: dict[int, Path] = {}
         """Where a resumed job finds each object, by its id."""
+        self._assigned_keys: set[object] = set()
+        """The attributes and items that the loop has assigned in any marked object."""
         self.errors: dict[str, str] = {}
         """Why variables could not be read, by their name."""
 
@@ -120,11 +122,16 @@ class ChangeFinder:
                 changes[key] = UNSAVED  # it would keep the script from creating those again
             elif not self._repeated_guards.isdisjoint(names[key]):
                 changes[key] = "guard", change
+            elif any(self._roles.guards_setup(*name, self._assigned_keys) for name in names[key]):
+                changes[key] = UNSAVED
         return changes
 
     def _note_places(self, value: Any, mark: Mark | None, path: Path) -> None:
         """Note the objects that are still where they were marked, so that none is copied."""
-        if mark is None or mark.kind == "scalar" or not mark.is_of(value):
+        if mark is None or not mark.is_of(value):
+            self._assigned_keys.update(path[2:][-1:])
+            return
+        if mark.kind == "scalar":
             return
         self._places.setdefault(id(value), path)
         if mark.members:

@@ -51,6 +51,7 @@ _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 MAX_MEMBERS = 256
 """A longer container is compared and saved as a whole."""
 _MAX_COMPARED_BYTES = 16 << 20
+_BLOCK = 16_384
 _MAX_MARKS = 100_000
 _MAX_DEPTH = 24
 """These bound the work, because a script's variables also hold its data."""
@@ -126,6 +127,8 @@ def list_members(value: Any, kind: str) -> dict[Any, Any]:
             is_activation = isinstance(member, Tensor) and member.requires_grad
             if name not in _MODULE_INTERNALS and not is_activation:
                 members[name] = member
+    else:  # settings such as a dropout's rate; a whole number may be the size of a lost cache
+        members |= {name: member for name, member in vars(value).items() if type(member) is float}
     return members
 
 
@@ -234,7 +237,10 @@ def fingerprint(value: Any, depth: int = 0) -> object:
 
 
 def _sample_rows(values: Any) -> Any:
-    return values[:: values.nbytes // _MAX_COMPARED_BYTES + 1] if values.ndim else values
+    stride = values.nbytes // _MAX_COMPARED_BYTES + 1
+    if values.ndim == 1 and stride > 1:  # single values would touch each page of a mapped corpus
+        values = values[: len(values) // _BLOCK * _BLOCK].reshape(-1, _BLOCK)
+    return values[::stride] if values.ndim else values
 
 
 def _sample_items(items: Any, depth: int) -> Iterator[Any]:

@@ -14,6 +14,7 @@ import ast
 import linecache
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cache
@@ -30,6 +31,14 @@ _CONVERSIONS = re.compile(
     r"sum|mean|broadcast|bcast|allreduce"
 )
 """The functions whose result is a time or a flag if an argument is one."""
+_SETUP_CALLS = re.compile(
+    r"register_\w*hook|compile|setattr|makedirs|mkdir|init|watch|set_(?!description|postfix)\w+|"
+    r"(\w+_)?(en|dis)able(_\w+)?"
+)
+"""The functions whose effect no checkpoint holds, and which every job must therefore call."""
+_ONE_TIME_CALLS = re.compile(r"add_param_group|(load|reset|save)\w*|(?!requires_grad)\w+_")
+"""The functions whose effect outlasts their job, and which no later job may therefore repeat."""
+_SAVED_ATTRIBUTES = ("requires_grad", "data", "grad")
 _ARITHMETIC = (ast.BinOp, ast.BoolOp, ast.UnaryOp, ast.Compare, ast.IfExp)
 
 
@@ -66,6 +75,8 @@ class _Source:
     """What the handlers of signals set."""
     functions: list[range] = field(default_factory=list)
     """The lines of each outermost function."""
+    definitions: dict[str, ast.FunctionDef] = field(default_factory=dict)
+    """All functions and methods, by name."""
 
 
 class Roles:
@@ -80,6 +91,7 @@ class Roles:
         """All names that are assigned as `self.x`, by ".x"."""
         self._guarded: dict[tuple[str, str], set[str]] = {}
         """What a file assigns under `if not flag:`, by the flag that it sets there."""
+        self._guard_branches: dict[tuple[str, str], ast.If] = {}
         self._guard_lines: dict[tuple[str, str], range] = {}
         """The lines of the guard's function that follow it; for a module, all further lines."""
 
@@ -93,9 +105,15 @@ class Roles:
         for name, value, context in _parse(file).assignments:
             if "." in name[1:]:
                 self._attributes.setdefault(name[name.index(".") :], set()).add(name)
+            method = context.function.name if context.function and context.owner else "__init__"
+            if method != "__init__" and getattr(value, "value", None) is True:
+                # As in `self.log = open(path); self.is_open = True`, whichever method tests it.
+                beside = (n for n, _, other in _parse(file).assignments if other == context)
+                self._guarded.setdefault((file, name), set()).update(beside)
             if context.branch and _is_guard(name, value, context.branch.test, context):
                 assigned = (n for n, _, c in _parse(file).assignments if c.branch is context.branch)
                 self._guarded.setdefault((file, name), set()).update(assigned)
+                self._guard_branches[file, name] = context.branch
                 end = context.function.end_lineno if context.function else None
                 self._guard_lines[file, name] = range(value.lineno, (end or sys.maxsize) + 1)
         while any(map(self._spread, self._of_job)):
@@ -117,8 +135,33 @@ class Roles:
         return name in _list_positions(file)
 
     def list_guarded(self, file: str, name: str) -> set[str]:
-        """Return the names that are assigned in an `if` which both tests and sets this name."""
+        """Return the names whose assignment is skipped once this flag is set."""
         return self._guarded.get((file, name), set())
+
+    def guards_setup(self, file: str, name: str, saved_keys: set[object]) -> bool:
+        """Return True if a flag guards lines that every job must run, since their effect is lost.
+
+        An example is `dropout.p = 0`. `saved_keys` are the attributes whose changes are saved.
+        """
+        branch = self._guard_branches.get((file, name))
+        nodes = [node for line in branch.body for node in ast.walk(line)] if branch else []
+        definitions = _parse(file).definitions
+        called = {_last_word(node.func) for node in nodes if isinstance(node, ast.Call)}
+        nodes += [
+            node for own in called & definitions.keys() for node in ast.walk(definitions[own])
+        ]
+        is_setup = False
+        for node in nodes:
+            match node:
+                case ast.AugAssign():
+                    return False
+                case ast.Call(function) if _ONE_TIME_CALLS.fullmatch(_last_word(function)):
+                    return False
+                case ast.Call(function) if _last_word(function) not in definitions:
+                    is_setup |= bool(_SETUP_CALLS.fullmatch(_last_word(function)))
+                case ast.Attribute(_, key, ast.Store()):
+                    is_setup |= key not in saved_keys and key not in _SAVED_ATTRIBUTES
+        return is_setup
 
     def list_repeated_guards(self, scopes: Iterable[Scope]) -> set[tuple[str, str]]:
         """Return the guards that stand before the running lines, and so run again in a resume."""
@@ -143,10 +186,12 @@ class Roles:
             if context.name(value.left) == name
             if not self._comes_from_job(value.right, file, context)
         }
+        counts = Counter(name for name, _, _ in assignments)
         for name, value, context in assignments:
             inputs = [value]
             # Only a flag counts under `if time() > due:`, where a script may also validate.
-            if context.branch and _is_flag(value, may_be_one=name not in computed):
+            is_cleared = getattr(value, "value", None) is False and counts[name] == 2  # `running`
+            if context.branch and (is_cleared or _is_flag(value, may_be_one=name not in computed)):
                 inputs.append(context.branch.test)
             if name not in sums and any(self._comes_from_job(n, file, context) for n in inputs):
                 self._add(file, name)
@@ -168,7 +213,7 @@ class Roles:
                 inputs = [function, *arguments] if _CONVERSIONS.fullmatch(callee) else [function]
                 if callee in ("tensor", "Tensor"):
                     inputs += [item for each in arguments for item in getattr(each, "elts", ())]
-            case ast.Attribute(owner) | ast.Subscript(owner):
+            case ast.Attribute(owner) | ast.Subscript(owner) | ast.List([owner]):
                 inputs = [owner]
             case ast.IfExp(test, ast.Constant(), ast.Constant()):
                 inputs = [test]
@@ -232,6 +277,8 @@ def _parse(file: str) -> _Source:
     handlers: set[ast.AST] = set()
     for node, context in nodes:
         pairs: list[tuple[ast.expr, ast.expr]] = []
+        if isinstance(node, ast.FunctionDef):
+            source.definitions[node.name] = node
         match node:
             case ast.FunctionDef() if context.function is None:
                 source.functions.append(range(_first_line(node), (node.end_lineno or 0) + 1))

@@ -20,6 +20,7 @@ import torch
 from torch import nn
 
 from hpctrain.custom_loop.resume.script_variables import VARIABLES
+from hpctrain.custom_loop.variables.marks import fingerprint
 from hpctrain.custom_loop.variables.roles import Roles
 from hpctrain.runs.checkpoint import manifest, restore
 from hpctrain.runs.resume_warnings import read_resume_warnings
@@ -286,6 +287,62 @@ def flags_that_guard_a_creation(job):
                 print(step(job, inputs * scale), file=log)
 
 
+class LazyLog:
+    is_open = False
+
+    def open(self):
+        self.file = io.StringIO()
+        self.is_open = True
+
+    def write(self, value):
+        if not self.is_open:
+            self.open()
+        print(value, file=self.file)
+
+
+def flags_that_guard_what_no_checkpoint_holds(job):
+    def add_hook():
+        job.model[0].register_forward_hook(lambda _layer, _inputs, outputs: outputs * 0.5)
+
+    job.model.append(nn.Softplus(threshold=20))
+    args = Namespace(scale=1.0)
+    log = LazyLog()
+    has_hook = is_linear = is_scaled = False
+    with job.track() as track:
+        for epoch in track.epochs(4):
+            for inputs in job.batches():
+                if not has_hook:
+                    add_hook()
+                    has_hook = True
+                if epoch >= 1 and not is_linear:
+                    job.model[-1].threshold = 0
+                    is_linear = True
+                if not is_scaled:  # a checkpoint holds this attribute
+                    args.scale = args.scale / 2
+                    is_scaled = True
+                log.write(step(job, inputs * args.scale))
+
+
+def setting_of_a_library_layer(job):
+    job.model.append(nn.LeakyReLU(1.0))
+    stages = [(0, 0.8), (1, 0.5), (3, 0.1)]
+    with job.track() as track:
+        for epoch in track.epochs(4):
+            while stages and stages[0][0] <= epoch:
+                _, job.model[-1].negative_slope = stages.pop(0)
+            job.train()
+
+
+def first_batch_as_an_argument(job):
+    def train(first):
+        for count, inputs in enumerate(job.batches()):
+            step(job, inputs / (1 + first + count))
+
+    with job.track() as track:
+        for _ in track.epochs(4):
+            train(track.first_batch)
+
+
 def tracked_dictionary(job):
     state = {"best": None}
     with job.track(state=state) as track:
@@ -312,6 +369,9 @@ def tracked_dictionary(job):
         without_a_resumable_range,
         own_resume_code,
         flags_that_guard_a_creation,
+        flags_that_guard_what_no_checkpoint_holds,
+        setting_of_a_library_layer,
+        first_batch_as_an_argument,
         tracked_dictionary,
     ],
 )
@@ -322,6 +382,35 @@ def test_a_stopped_script_and_its_relaunch_give_the_uninterrupted_result(script,
     assert launch(script, tmp_path / "parts") == expected
     assert launch(script, tmp_path / "parts") == expected
     assert not read_resume_warnings(tmp_path / "parts")
+
+
+def test_a_range_whose_earlier_steps_the_script_skips_is_not_refused(tmp_path):
+    def script(job):
+        def endless():
+            while True:
+                yield from job.batches()
+
+        state = {"step": 0}
+        with job.track(state=state):
+            batches = endless()
+            for index in range(16):
+                if index < state["step"]:
+                    continue
+                job.loss(next(batches)).backward()
+                job.optimizer.step()
+                state["step"] += 1
+
+    assert launch(script, tmp_path / "parts", 6) == [None]
+    assert launch(script, tmp_path / "parts") == launch(script, tmp_path / "whole")
+
+
+def test_a_long_vector_is_compared_in_blocks():
+    tokens = np.zeros(40 << 20, np.uint8)
+    before = fingerprint(tokens)
+    tokens[20_000:30_000] = 1  # these pages are not read
+    assert fingerprint(tokens) == before
+    tokens[1] = 1
+    assert fingerprint(tokens) != before
 
 
 def test_each_rank_gets_its_own_values_and_another_world_size_keeps_them_apart(tmp_path):
@@ -445,6 +534,7 @@ def test_clock_readings_and_stop_flags_belong_to_their_job(tmp_path):
     [
         ("signal(SIGTERM, lambda *_: a.append(1))\nb = bool(a)", "a b"),
         ("a = torch.tensor([int(time() > end)])\nif a.item():\n b = 1", "a b"),
+        ("a = True\nif time() > end:\n a = False\nb = [time() > end]", "a b"),
         ("if exists('STOP'):\n a = True", "a"),
         ("if exists(file):\n a = load(file)\nelse:\n a = 1e9\n b = 1\nb += 1", ""),
         ("a = 0\na += n\na = time() - start\nb = 0\nb += time() - start", "b"),
