@@ -228,8 +228,10 @@ def validation_batches(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )
     has_shrunk = batch_size < ctx.config.evaluate.batch
-    if has_shrunk and ranges and hasattr(ctx.flat.module, "per_sample_loss"):
-        ranges = np.array_split(np.concatenate(ranges), len(ranges))  # It may fail on a small rest.
+    # A custom loss may fail on a small rest, and a model that calls `squeeze` on a single sample.
+    has_custom_loss = hasattr(ctx.flat.module, "per_sample_loss")
+    if has_shrunk and ranges and (has_custom_loss or len(ranges[-1]) == 1):
+        ranges = np.array_split(np.concatenate(ranges), len(ranges))
     # A metrics function gets the samples in their order.
     if isinstance(samples, TextSamples) and ranges and not ctx.config.evaluate.metrics:
         ranges = samples.sort_by_length(ranges)

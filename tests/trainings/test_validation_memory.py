@@ -74,6 +74,12 @@ def test_no_default_pass_is_larger_than_a_training_pass(tables, size, tmp_path):
     assert pop_largest_pass() == size
 
 
+def test_a_shrunk_batch_leaves_no_single_sample(tmp_path):
+    PASSES.clear()
+    train(RUN | {"batch": {"batch_global": 14}}, tmp_path / "run")  # A rank has 7 * 7 + 1 samples.
+    assert sum(size == 6 for size in PASSES) >= 12
+
+
 @pytest.mark.parametrize(("batch", "size"), [(250, 8), (20, 20), (1000, 50)])
 def test_check_reads_the_peak_after_a_validation_pass(batch, size, monkeypatch):
     measured = []
