@@ -69,7 +69,6 @@ nav:
       - Hardware and methods: benchmarks/index.md
       - Slow networks: benchmarks/slow-networks.md
       - Overhead: benchmarks/overhead.md
-      - Scientific data: benchmarks/scientific-data.md
       - Fault injection: benchmarks/fault-injection.md
       - Studies of papers: repository/studies/README.md
       - Research policies for the batch size: repository/studies/batch-policies.md

@@ -1,9 +1,9 @@
 """Reads the tutorials in docs/getting-started, and compares their output with real output.
 
-On these pages, a code block whose first line is `# NAME.py` or `# NAME.toml` is a file to save. An
-`sh` block holds commands, and a `text` block directly after it holds their output, in which `...`
-marks omitted lines. A comment such as `<!-- needs SLURM -->` before an `sh` block names what the
-commands require.
+On these pages, a code block whose first line is `# NAME.py` or `# NAME.toml` is a file to save, and
+so is an example that is linked after the word "Save". An `sh` block holds commands, and a `text`
+block directly after it holds their output, in which `...` marks omitted lines. A comment such as
+`<!-- needs SLURM -->` before an `sh` block names what the commands require.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 FOLDER = Path(__file__).resolve().parents[2] / "docs" / "getting-started"
 QUICKSTART, METHODS = TUTORIALS = ("quickstart.md", "top-k-leaders-adaptive-batch.md")
 _FILE = re.compile(r"^```(?:python|toml)\n# (\w+\.\w+)\n(.*?)^```", re.S | re.M)
+_EXAMPLE = re.compile(r"^Save \[.*?\]\((\.\./examples/\w+\.py)\)", re.M)
 _STEP = re.compile(
     r"^(?:<!-- needs (\w+) -->\n)?```sh\n(.*?)^```\n(?:\n```text\n(.*?)^```)?", re.S | re.M
 )
@@ -32,7 +33,9 @@ class Step:
 
 def read_files(page: str) -> dict[str, str]:
     """Return the files that the reader is told to save, by name."""
-    return dict(_FILE.findall((FOLDER / page).read_text()))
+    text = (FOLDER / page).read_text()
+    examples = [FOLDER / link for link in _EXAMPLE.findall(text)]
+    return dict(_FILE.findall(text)) | {file.name: file.read_text() for file in examples}
 
 
 def save_files(page: str, folder: Path) -> None:

@@ -72,9 +72,6 @@ def test_the_quickstart_trains_stops_and_resumes_as_its_page_shows(follow, tmp_p
         assert text in transcript
 
 
-def test_the_ddp_script_of_the_quickstart_equals_the_example_file():
-    _, _, code = (pages.FOLDER.parent / "examples/ddp.py").read_text().split('"""')
-    assert pages.read_files(pages.QUICKSTART)["ddp.py"] == code.lstrip()
 
 
 @pytest.mark.release
