@@ -1,4 +1,4 @@
-"""Examples of a custom synchronization method, batch size policy and regularizer.
+"""Examples of custom synchronization methods, a batch size policy and a regularizer.
 
 See docs/development/add-a-method.md.
 """
@@ -10,7 +10,7 @@ from hpctrain.regularize import RegularizerTable
 from hpctrain.regularize.regularizers import Regularizer
 from hpctrain.state import State
 from hpctrain.sync import RuleTable
-from hpctrain.sync.rule import PeriodicRule
+from hpctrain.sync.rule import PeriodicRule, ShardedRule
 
 
 class Halfway(RuleTable):
@@ -33,6 +33,49 @@ class HalfwayRule(PeriodicRule):
         self.members.mean(mean_N.numpy())
         vector_N.lerp_(mean_N, self._part)
         self.record_sync_round(at, {})
+
+
+class Lookahead(RuleTable):
+    """Keep only a part of the replicas' mean change."""
+
+    part: float = 0.8
+    reads_gradient_norm = False
+
+    @property
+    def counts_from_start(self):
+        return True
+
+    def build(self, context):
+        return LookaheadRule(self, context)
+
+
+class LookaheadRule(ShardedRule):
+    """A `ShardedRule` works on this rank's shard of the model, on the model's device."""
+
+    keeps_weights = True
+
+    def __init__(self, config, context):
+        super().__init__(config, context)
+        self._part = config.part
+        self._center_K = self.shard.read().clone()
+
+    def run_sharded_round(self, at):
+        mean_K = self.shard.read()
+        self.shard.mean(mean_K)
+        self.shard.write(self._center_K.lerp_(mean_K, self._part))
+        self.record_sync_round(at, {})
+
+    def restart_parameters(self, shard_K, where):
+        self._center_K[where] = shard_K[where]
+
+    def state(self):
+        state = super().state()
+        state.tensors["center"] = self.shard.for_checkpoint(self._center_K, is_common=True)
+        return state
+
+    def load_state(self, state):
+        super().load_state(state)
+        self._center_K.copy_(self.shard.from_checkpoint(state.tensors["center"]))
 
 
 class Doubling(AdaptiveTable):

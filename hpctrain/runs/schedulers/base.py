@@ -1,4 +1,14 @@
-"""The interface that every batch scheduler implements (docs/development/add-a-method.md)."""
+"""The interface that every batch scheduler implements.
+
+To add a scheduler, use the files for PBS as a template: `runs/schedulers/pbs.py`,
+`launch/job_script/pbs.py`, `launch/job_script/pbs.sh` and `jobs/sites/generic-pbs.toml`.
+Register it in these places:
+
+- `SCHEDULERS` in `runs/schedulers/registry.py`
+- `_SCRIPT_RENDERERS` in `launch/submit.py`
+- `Site.scheduler` in `launch/site_profile.py`
+- `get_job_id` in `runs/status.py`, which reads a variable such as `PBS_JOBID`
+"""
 
 from __future__ import annotations
 

@@ -267,7 +267,7 @@ def test_the_documented_commands_build_the_corpus_of_the_novels_example(data):
         Path("books", split).mkdir(parents=True)
         Path("books", split, "a.txt").write_text("It was.\r\n" * 50 + end, encoding="utf-8")
     commands = [line.strip() for line in output.splitlines() if line.startswith("  ")]
-    assert "\n".join(commands) in (ROOT / "docs/guides/data-and-models.md").read_text()
+    assert "\n".join(commands) in (ROOT / "configs/README.md").read_text()
     subprocess.run(["sh", "-ec", "\n".join(commands)], check=True, timeout=60)
     assert load_data(load_config(list_example_configs()["novels-gpt"]).run.data).spec.n_outputs == 8
     assert data("novels")[0] == 0

@@ -1,8 +1,7 @@
-"""The recipes of the guide "Scientific data" learn as they are printed."""
+"""The recipes of the guide "Scientific data" learn."""
 
 from __future__ import annotations
 
-import re
 import sys
 import tarfile
 from pathlib import Path
@@ -13,7 +12,7 @@ import pytest
 
 from tests.support.array_files import train, write_hdf5
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/guides/scientific-data.md"
+RECIPES = Path(__file__).resolve().parents[3] / "docs/examples/recipes.py"
 VALUES = np.random.default_rng(0).standard_normal((60, 3))
 
 pytestmark = pytest.mark.slow
@@ -22,8 +21,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def recipes(monkeypatch):
     module = ModuleType("recipes")
-    section = PAGE.read_text().partition("## Recipes")[2]
-    exec("\n".join(re.findall(r"```python\n(.*?)```", section, re.S)), vars(module))
+    exec(RECIPES.read_text(), vars(module))
     monkeypatch.setitem(sys.modules, "recipes", module)
 
 

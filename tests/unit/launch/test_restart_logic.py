@@ -82,8 +82,6 @@ def test_what_a_user_edits_has_at_most_50_lines():
         assert len(text.splitlines()) <= 50, text
 
 
-def test_the_guide_shows_the_whole_template():
-    assert read_template("slurm") in (ROOT / "docs/guides/slurm-and-pbs.md").read_text()
 
 
 @pytest.mark.parametrize("job", JOBS)

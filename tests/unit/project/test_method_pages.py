@@ -92,15 +92,12 @@ def test_the_recommended_sparseloco_settings_are_those_of_the_benchmarked_exampl
 
 
 def test_the_documented_custom_policy_sets_the_batch_from_the_noise_scale(tmp_path, monkeypatch):
-    (code,) = [
-        block for block in blocks("adaptive-batch-size.md", "python") if "my_policies" in block
-    ]
     (table,) = [
         block for block in blocks("adaptive-batch-size.md", "toml") if "my_policies" in block
     ]
-    (tmp_path / "my_policies.py").write_text(code)
+   
     (tmp_path / "my.toml").write_text(REST + table)
-    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(DOCS.parent / "examples")
     policy = build_policy(load_config(tmp_path / "my.toml").run.batch)
     monkeypatch.delitem(sys.modules, "my_policies")
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
