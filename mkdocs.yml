@@ -76,7 +76,7 @@ nav:
       - Contributing: repository/CONTRIBUTING.md
       - Architecture: development/architecture.md
       - Adding a method: development/add-a-method.md
-      - Virtual cluster: development/virtual-cluster.md
+      - Virtual cluster: repository/tests/cluster/README.md
       - Patched functions: development/patched-functions.md
       - Input limits: development/input-limits.md
       - Changelog: repository/CHANGELOG.md

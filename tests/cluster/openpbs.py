@@ -71,7 +71,7 @@ class OpenPbs:
     def missing() -> str | None:
         """Return why no OpenPBS can be started here, or None if it can."""
         if not PREFIX or not Path(PREFIX, "sbin/pbs_server").exists():
-            return "PBS_EXEC names no OpenPBS installation: see docs/development/virtual-cluster.md"
+            return "PBS_EXEC names no OpenPBS installation: see tests/cluster/README.md"
         if not shutil.which("psql"):
             return "OpenPBS needs the package postgresql: apt-get install it"
         return None

@@ -72,8 +72,6 @@ def test_the_quickstart_trains_stops_and_resumes_as_its_page_shows(follow, tmp_p
         assert text in transcript
 
 
-
-
 @pytest.mark.release
 def test_topk_leaders_and_the_adaptive_batch_size_all_take_effect(follow, tmp_path):
     follow(pages.METHODS)

@@ -82,8 +82,6 @@ def test_what_a_user_edits_has_at_most_50_lines():
         assert len(text.splitlines()) <= 50, text
 
 
-
-
 @pytest.mark.parametrize("job", JOBS)
 @pytest.mark.parametrize("site", SITES)
 def test_a_sites_directives_environment_and_command_are_the_stored_ones(site, job, tmp_path):

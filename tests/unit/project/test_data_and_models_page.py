@@ -11,7 +11,6 @@ import pandas
 import pytest
 
 import hpctrain
-
 from hpctrain.config.loader import load_config
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -52,6 +51,7 @@ def test_the_table_example_trains_to_a_low_error(folder):
     np.savetxt(folder / "houses.csv", table, delimiter=",", header="size,age,tax,price")
     assert train(folder / "table.toml")["rmse"] < 0.3 * prices.std()
 
+
 @pytest.mark.slow
 def test_a_split_by_patient_trains_with_class_weights(folder):
     rows = [f"{n % 20:03},{n % 7},{'ill' if n % 7 == 0 else 'healthy'}\n" for n in range(140)]
@@ -72,6 +72,8 @@ def test_a_split_by_patient_trains_with_class_weights(folder):
     loss = train(folder / "table.toml", *settings)["loss"]
     predicted = pandas.DataFrame(hpctrain.predict(folder / "table.run", "valid.csv"))
     truth = pandas.read_csv("valid.csv").diagnosis
-    probability = predicted.probability.where(predicted.diagnosis == truth, 1 - predicted.probability)
+    probability = predicted.probability.where(
+        predicted.diagnosis == truth, 1 - predicted.probability
+    )
     weights = np.where(truth == "ill", 5.0, 1.0)
     assert loss == pytest.approx(np.mean(-weights * np.log(probability)), rel=1e-4)

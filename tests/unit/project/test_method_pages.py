@@ -95,7 +95,7 @@ def test_the_documented_custom_policy_sets_the_batch_from_the_noise_scale(tmp_pa
     (table,) = [
         block for block in blocks("adaptive-batch-size.md", "toml") if "my_policies" in block
     ]
-   
+
     (tmp_path / "my.toml").write_text(REST + table)
     monkeypatch.syspath_prepend(DOCS.parent / "examples")
     policy = build_policy(load_config(tmp_path / "my.toml").run.batch)

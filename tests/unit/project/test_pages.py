@@ -11,6 +11,7 @@ ROOT = Path(__file__).resolve().parents[3]
 PAGES = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PAGES += [ROOT / "CONTRIBUTING.md", ROOT / "benchmarks/README.md", ROOT / "configs/README.md"]
 PAGES += [*sorted(ROOT.glob("studies/*.md")), ROOT / "tests/README.md"]
+PAGES += [ROOT / "tests/cluster/README.md"]
 FOLDERS = "benchmarks|configs|containers|docs|hpctrain|jobs|studies|tests|tools"
 
 
