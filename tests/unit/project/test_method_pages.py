@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from pathlib import Path
 from unittest.mock import MagicMock
@@ -97,7 +98,8 @@ def test_the_documented_custom_policy_sets_the_batch_from_the_noise_scale(tmp_pa
     ]
 
     (tmp_path / "my.toml").write_text(REST + table)
-    monkeypatch.syspath_prepend(DOCS.parent / "examples")
+    shutil.copy(DOCS.parent / "examples/my_policies.py", tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
     policy = build_policy(load_config(tmp_path / "my.toml").run.batch)
     monkeypatch.delitem(sys.modules, "my_policies")
     noise = NoiseEstimate(b_s=800.0, low=600.0, high=900.0, resolved=True, s2=1.0, mu2=1.0, steps=9)
