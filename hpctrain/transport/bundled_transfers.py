@@ -149,7 +149,8 @@ class DenseRoute:
         if not n:  # a shard has this length on all senders
             return received_RB
         wire = torch.bfloat16 if in_bfloat16 else torch.float32
-        rows_RB = pad(vector_N, (0, -n % self.n_slices)).view(self.n_slices, -1)
+        padding = -n % self.n_slices
+        rows_RB = (pad(vector_N, (0, padding)) if padding else vector_N).view(self.n_slices, -1)
         is_forwarded = False
         for hop, n_sums in self.stages:
             if not is_forwarded:
