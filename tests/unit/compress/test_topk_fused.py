@@ -18,6 +18,7 @@ from hpctrain.compress import triton_launch
 from hpctrain.compress.topk.fused import check
 from hpctrain.compress.topk.fused.shard_ops import TritonKernels
 from hpctrain.compress.topk.kernels import TopkKernels
+from hpctrain.compress.topk.matrices import Arrivals, Matrices, Overdue
 from hpctrain.exchange import Auto
 from hpctrain.optimizer import Sgd
 from tests.conftest import ROOT
@@ -118,6 +119,23 @@ def _launching(inner, launch):
     with inner, pytest.MonkeyPatch.context() as patch:
         patch.setattr(triton_launch, "launch", launch)
         yield
+
+
+def test_new_rates_of_the_overdue_momentum_need_no_new_table(monkeypatch):
+    launches = []
+    monkeypatch.setattr(
+        triton_launch, "launch", lambda _, __, *given, **___: launches.append(given)
+    )
+    kernels = TritonKernels(CPU, 8).matrices
+    matrices = Matrices({0: (0, 4, 6)})
+    moment_RC, gradient_RC = torch.zeros(2, 4, 6)
+    arrivals = Arrivals(*torch.zeros(3, matrices.n_lines))
+    for min_rate in (0.5, 0.25):
+        overdue = {0: Overdue(moment_RC, gradient_RC, min_rate, 0.75, maximize=True)}
+        with kernels.adding_overdue(overdue, matrices, arrivals, None, None):
+            _, _, _, _, settings_M3, *_ = launches[-1]
+            assert settings_M3.tolist() == [[min_rate, 0.75, 1.0]]
+    assert all(table is launches[0][0] for table, *_ in launches)
 
 
 @pytest.mark.parametrize("name", ["move_largest", "add_messages", "move_largest_sums", "write_sum"])

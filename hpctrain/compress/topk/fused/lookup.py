@@ -27,7 +27,6 @@ TARGET, TARGET_IS_HALF = _number_columns(tables.Panelled, "target target_is_half
 RANK, LEFT, RIGHT, NUMBER = _number_columns(tables.Panelled, "rank left right number")
 ROW_PARTIALS, COLUMN_PARTIALS = _number_columns(tables.Panelled, "row_partials column_partials")
 LINES, MARKS = _number_columns(tables.Panelled, "lines marks")
-MIN_RATE, BETA, SIGN = _number_columns(tables.Panelled, "min_rate beta sign")
 
 SUMMANDS_START, SUMMANDS, LENGTH = _number_columns(tables.PartialSum, "source n_summands length")
 SUM_START, DIVISOR, PARTIAL_SUM_END = _number_columns(tables.PartialSum, "target divisor end")

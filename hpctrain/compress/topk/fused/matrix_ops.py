@@ -3,7 +3,7 @@
 Gradients lie in DDP's buckets or in autograd's tensors, so a pass gets their addresses in a table.
 That table is built and uploaded again only if an address has changed.
 
-Shapes: N elements of a parameter, F lines of all matrices, or F elements of all factors.
+Shapes: N elements of a parameter, F lines of all M matrices, or F elements of all factors.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from hpctrain.compress.topk.fused.tables import Panelled, PartialSum, Tables, up
 from hpctrain.compress.topk.low_rank_bases import Bases, BasesLayout, draw_probes
 from hpctrain.compress.topk.matrices import Arrivals, Matrices, Overdue
 from hpctrain.compress.topk.matrix_kernels import MatrixKernels, Moves
+from hpctrain.transport.pinned_memory import upload
 
 _PASSES = "topk.fused.passes."
 _BASES = "topk.fused.bases."
@@ -174,7 +175,9 @@ class TritonMatrixKernels(MatrixKernels):
         if not overdue:
             yield
             return
-        rates = tuple(entry[2:] for entry in overdue.values())
+        # The rates change in the first steps, and beta with some schedules. The plan stays.
+        settings = [(entry.min_rate, entry.beta, entry.maximize) for entry in overdue.values()]
+        settings_M3 = upload(np.array(settings, np.float32), self._device)
         skips = self._zero if found_inf is None else found_inf.float()
 
         def add(sign: float, divisor: Tensor) -> None:
@@ -183,8 +186,8 @@ class TritonMatrixKernels(MatrixKernels):
                 i: (o.gradient_RC.contiguous(), o.moment_RC.view(-1)) for i, o in overdue.items()
             }
             tensors = tuple(_describe(position, *pair) for position, pair in pairs.items())
-            plan = self._plan_pass(tensors, None, matrices, rates=rates)
-            arguments = plan.table, plan.n_matrices, arrivals.counts_F, arrivals.marks
+            plan = self._plan_pass(tensors, None, matrices)
+            arguments = plan.table, plan.n_matrices, arrivals.counts_F, arrivals.marks, settings_M3
             self._launch_pass("add_overdue", plan, *arguments, sign, divisor, skips)
 
         add(1.0, self._one if grad_scale is None else grad_scale.float())
@@ -220,7 +223,6 @@ class TritonMatrixKernels(MatrixKernels):
         matrices: Matrices | None,
         *,
         projects: bool = False,
-        rates: Sequence[tuple[float, float, bool]] = (),
     ) -> _Pass:
         """Upload the tables of a pass that `projects`, or that describes or visits `matrices`."""
         rows = []
@@ -228,7 +230,7 @@ class TritonMatrixKernels(MatrixKernels):
         n_panels = 0
         for number, (position, n, *addresses) in enumerate(tensors):
             # Without a shape of its own, a vector is a single row.
-            row = Panelled(n_panels, 1, n, *addresses)
+            row = Panelled(n_panels, 1, n, *addresses)._replace(number=number)
             if bases and position in bases.numbers:
                 row = bases.describe(position, row)
             if matrices and (matrix := matrices.by_position.get(position)):
@@ -239,11 +241,7 @@ class TritonMatrixKernels(MatrixKernels):
             n_down = math.ceil(row.height / tables.PANEL_ROWS)
             n_across = math.ceil(row.width / tables.PANEL_COLUMNS)
             n_panels += n_down * n_across
-            if rates:
-                min_rate, beta, maximize = rates[number]
-                bits = np.array([min_rate, beta], np.float32).view(np.int32).tolist()
-                row = row._replace(min_rate=bits[0], beta=bits[1], sign=-1 if maximize else 1)
-            elif projects:
+            if projects:
                 of_rows = sums.add(n_across, row.rank * row.height, row.left)
                 of_columns = sums.add(n_down, row.rank * row.width, row.right)
                 row = row._replace(row_partials=of_rows, column_partials=of_columns)

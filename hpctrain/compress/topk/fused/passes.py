@@ -185,19 +185,21 @@ def move(
 
 
 @triton.jit(do_not_specialize=["n_matrices", "counts", "divisor", "found_inf"])
-def add_overdue(table, n_matrices, counts, marks, sign, divisor, found_inf):
+def add_overdue(table, n_matrices, counts, marks, settings, sign, divisor, found_inf):
     """Add `sign` times the overdue share of the marked elements of gradients to their moments.
 
     The gradients are divided by the scalar `divisor`. Nothing is added unless `found_inf` is zero.
+    `settings` has each matrix's `min_rate`, `beta` and `maximize`, as in `Overdue`.
     """
     matrix, height, width, down, across = _find_panel(table, n_matrices, 1)
     gradient = tl.load(matrix + lookup.SOURCE)
     moment = tl.load(matrix + lookup.TARGET)
     gradient_is_half = tl.load(matrix + lookup.SOURCE_IS_HALF)
     moment_is_half = tl.load(matrix + lookup.TARGET_IS_HALF)
-    min_rate = tl.load(matrix + lookup.MIN_RATE).to(tl.int32).to(tl.float32, bitcast=True)
-    beta = tl.load(matrix + lookup.BETA).to(tl.int32).to(tl.float32, bitcast=True)
-    factor = sign * tl.load(matrix + lookup.SIGN).to(tl.float32) / tl.load(divisor)
+    own_settings = settings + 3 * tl.load(matrix + lookup.NUMBER)
+    min_rate = tl.load(own_settings)
+    beta = tl.load(own_settings + 1)
+    factor = tl.where(tl.load(own_settings + 2) != 0, -sign, sign) / tl.load(divisor)
     columns = across * PANEL_COLUMNS + tl.arange(0, PANEL_COLUMNS)
     has_marks = columns < tl.where(tl.load(found_inf) == 0, width, 0)
     for top in range(down * PANEL_ROWS, tl.minimum((down + 1) * PANEL_ROWS, height), STRIP_ROWS):

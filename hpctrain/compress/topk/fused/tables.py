@@ -89,16 +89,12 @@ class Panelled(NamedTuple):
     left: int = 0
     right: int = 0
     number: int = 0
-    """The offsets of its bases and factors, and its number among the matrices with a part."""
+    """The offsets of its bases and factors, and its number among all bases, or else in the pass."""
     row_partials: int = -1
     column_partials: int = -1
     lines: int = -1
     marks: int = -1
     """The offsets of its panels' sums, of its first row among all lines, and of its marks."""
-    min_rate: int = 0
-    beta: int = 0
-    sign: int = 0
-    """The values of `Overdue`. The first two are the bits of a float32."""
 
 
 class PartialSum(NamedTuple):
