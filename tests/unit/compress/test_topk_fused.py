@@ -44,11 +44,15 @@ def record_launches_of_the_check(monkeypatch):
 
 
 @pytest.mark.frameworks("triton")
-@pytest.mark.parametrize("subject", ["kernels", "trainings"])
-def test_the_triton_kernels_pass_their_tests_in_the_interpreter(subject):
+@pytest.mark.ci_cases("kernels-not release", "trainings-not release")
+@pytest.mark.parametrize(
+    ("subject", "tier"),
+    [("kernels", "not release"), ("kernels", "release"), ("trainings", "not release")],
+)
+def test_the_triton_kernels_pass_their_tests_in_the_interpreter(subject, tier):
     """Triton decides on import whether it interprets, so these tests need their own process."""
     tests = Path(__file__).with_name(f"topk_{subject}_interpreted.py")
-    command = [sys.executable, "-m", "pytest", "-q", str(tests), "--timeout=900"]
+    command = [sys.executable, "-m", "pytest", "-q", str(tests), "-m", tier, "--timeout=900"]
     env = os.environ | {"TRITON_INTERPRET": "1"}
     done = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

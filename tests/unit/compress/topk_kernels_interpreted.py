@@ -98,6 +98,9 @@ def test_the_check_at_startup_passes():
     assert check.compare_with_reference(TritonKernels(DEVICE, 8), DEVICE) == ""
 
 
+@pytest.mark.ci_cases(
+    "compact-ties", "compact-few", "compact-wide", "plain-zeros", "plain-clustered"
+)
 @pytest.mark.parametrize("kind", ["ties", "equal", "zeros", "few", "clustered", "wide"])
 @pytest.mark.parametrize("coding", [COMPACT, PLAIN], ids=["compact", "plain"])
 def test_special_vectors_give_the_messages_of_the_reference(kind, coding):
@@ -110,12 +113,13 @@ def test_special_vectors_give_the_messages_of_the_reference(kind, coding):
     [
         (1, 1.0, 1, PLAIN),
         (3, 0.5, 5, COMPACT),
-        (3000, 0.9, 2, COMPACT),
+        pytest.param(3000, 0.9, 2, COMPACT, marks=pytest.mark.release),
+        (3000, 0.05, 1, COMPACT),
         (3000, 0.001, 2, COMPACT),
         (3000, 0.05, 1, SparseEncoding("elias_fano", "float16")),
         (3000, 0.05, 2, SparseEncoding("block16", "log4")),
         (70_001, 0.01, 1, PLAIN),
-        (70_001, 0.05, 2, COMPACT),
+        pytest.param(70_001, 0.05, 2, COMPACT, marks=pytest.mark.release),
         pytest.param(30_000_001, 0.02, 4, COMPACT, marks=ON_GPU),
         pytest.param(30_000_001, 0.01, 1, PLAIN, marks=ON_GPU),
         pytest.param(3_000_000, 0.05, 256, COMPACT, marks=ON_GPU),
@@ -135,6 +139,7 @@ def test_a_sample_that_misleads_changes_nothing():
     assert_same_hops(x_N, 0.05, 2, COMPACT, None)
 
 
+@pytest.mark.ci_cases("compact-nan", "plain--inf")
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
 @pytest.mark.parametrize("coding", [COMPACT, PLAIN], ids=["compact", "plain"])
 def test_a_message_reports_inf_and_nan(value, coding):
