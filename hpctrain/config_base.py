@@ -186,7 +186,7 @@ class Evaluate(Table):
     batch: int = Field(default=250, ge=1)
     """Number of validation samples per forward pass on each rank. `predict` uses it too. The
     default shrinks so that a batch takes at most 256 MiB, and to the size of a training pass
-    unless the model is "logistic" or "mlp".
+    unless the model is "logistic" or "mlp", or a sample is a vector of at most 256 floats.
     """
     replicas: Literal["never", "end", "always"] = "end"
     """With a [[sync]] section, when to evaluate each replica separately, in addition to the

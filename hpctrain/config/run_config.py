@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import AfterValidator, Field, ValidationInfo, field_validator, model_validator
 
@@ -24,11 +24,15 @@ from hpctrain.sync.config import expand_preset, is_preset
 from hpctrain.sync.rule_order import check_rule_order, scopes_in_use
 from hpctrain.transport.network_hierarchy import check_rank_groups_config
 
+if TYPE_CHECKING:
+    from hpctrain.data.spec import Spec
+
 IS_SAVED_CONFIG = "is_saved_config"
 """Key in pydantic's validation context, set to True when a run's saved settings are validated.
 
 Saved settings skip the checks that only a new run has to pass.
 """
+_SHORT_ROW_VALUES = 256
 _EVAL_METRICS = ("loss", "accuracy", "rmse")
 
 
@@ -214,14 +218,18 @@ class Run(Table):
             self._check_startup_requirements()
         return self
 
-    def eval_batch(self, ranks: int, sample_values: int) -> int:
+    def eval_batch(self, ranks: int, spec: Spec) -> int:
         """Return `evaluate.batch`, whose default shrinks to a training pass on `ranks` ranks.
 
-        The activations of a pass can be far larger than its `sample_values`, as logits are.
+        The activations of a pass can be far larger than its samples, as logits are.
         """
-        size = self.evaluate.batch_for(sample_values)
-        # The activations of plain linear layers are small beside their gradients.
-        if self.evaluate.has_default_batch and self.model.kind not in ("logistic", "mlp"):
+        size = self.evaluate.batch_for(spec.sample_values)
+        # The activations of plain linear layers are small beside their gradients, and so are those
+        # of a few numbers. Smaller passes would only be slower.
+        is_vector = len(spec.input_shape) == 1 and spec.input_dtype == "float32"
+        is_short_row = is_vector and not spec.by_name and spec.sample_values <= _SHORT_ROW_VALUES
+        is_small = is_short_row or self.model.kind in ("logistic", "mlp")
+        if self.evaluate.has_default_batch and not is_small:
             share = math.ceil(self.batch.batch_global / ranks)
             size = min(size, share, self.batch.micro_batch or share)
         return size

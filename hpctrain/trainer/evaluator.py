@@ -223,7 +223,7 @@ def validation_batches(
     samples = ctx.data.test
     never_single = ctx.eval_needs_two_samples
     training_ranks = ctx.evaluated_ranks or ctx.comm.size
-    batch_size = min(batch_size, ctx.config.eval_batch(training_ranks, ctx.spec.sample_values))
+    batch_size = min(batch_size, ctx.config.eval_batch(training_ranks, ctx.spec))
     ranges = eval_batch_indices(
         len(samples), comm.rank, comm.size, batch_size, never_single=never_single
     )

@@ -11,6 +11,7 @@ import hpctrain
 from hpctrain.analysis.evaluate_checkpoint import evaluate_checkpoint
 from hpctrain.analysis.memory_estimate import estimate_rank_memory
 from hpctrain.config.loader import load_config, load_config_from_dict
+from hpctrain.data.spec import Spec
 from hpctrain.trainer import memory_report
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo
 from hpctrain.transport.threads import run_threads
@@ -72,6 +73,12 @@ def test_no_default_pass_is_larger_than_a_training_pass(tables, size, tmp_path):
     np.save(tmp_path / "new.npy", np.ones((30, 4), np.int64))
     assert len(hpctrain.predict(folder, tmp_path / "new.npy")) == 30
     assert pop_largest_pass() == size
+
+
+@pytest.mark.parametrize(("shape", "size"), [((20,), 250), ((16000,), 8), ((1, 8, 8), 8)])
+def test_only_short_rows_of_numbers_keep_the_whole_default_batch(shape, size):
+    spec = Spec("classification", shape, "float32", 2)
+    assert load_config_from_dict(RUN).run.eval_batch(2, spec) == size
 
 
 def test_a_shrunk_batch_leaves_no_single_sample(tmp_path):

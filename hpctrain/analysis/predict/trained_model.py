@@ -125,7 +125,7 @@ def load_trained_model(
             "value, pass --no-check, or check=False in Python"
         )
     ranks = read_json_object(folder / "env.json").get("ranks") or 1
-    return TrainedModel(run, data, module, run.eval_batch(ranks, data.spec.sample_values))
+    return TrainedModel(run, data, module, run.eval_batch(ranks, data.spec))
 
 
 def _without_hub(run: Run, folder: Path) -> ModelConfig:
