@@ -23,7 +23,7 @@ _LATER_DEFAULTS = (
     ("data", "system_prompt", ""),
     ("exchange", "gpu_kernel", "auto"),
 )
-"""The defaults that are newer than 0.12.0. They must not change the checksums of stored runs."""
+"""The defaults that came after the checksums. They must not change those of stored runs."""
 
 
 def describe_configured_launch(loaded: LoadedConfig, arguments: Sequence[str] | None) -> Launch:
