@@ -8,8 +8,9 @@ With M nodes, a node sends these bytes per parameter in one exchange:
     Leader SGD           (M - 1) / M * 4                    a broadcast
 
 NCCL's ring passes through all GPUs, so there M is the number of ranks. The other figures are from
-docs/benchmarks: top-k's CPU times and all GPU times from overhead.md, and the steps and other CPU
-times from slow-networks.md at commit 508f9c27. The memory is that of docs/guides/gpus.md.
+docs/benchmarks: the GPU times from overhead.md, and the steps and CPU times from slow-networks.md
+at commit 508f9c27. Top-k's CPU times are those of benchmarks/results/real_model_step.json, and the
+memory is that of docs/guides/gpus.md.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _FLOAT32_BYTES = 4
 _SPARSE_ENTRY_BYTES = 4
 """The bytes of an entry that top-k sends. A method's `wire_bytes` are this times its density."""
 _COMPACT_ENTRY_BYTES = 1.5
-"""The same in the formats that top-k chooses for Adam on many nodes."""
+"""The same in the formats that top-k chooses for Adam."""
 _FACTOR_BYTES = 0.03
 _FACTOR_CPU_NS = 1.8
 """What the low-rank part adds for each parameter, in matrices about a thousand elements wide."""
