@@ -153,10 +153,11 @@ def fine_tune(
 
 
 def read_fine_tunings(log: Path = LOG) -> Runs:
-    """Return the last fine-tuning of each method and seed."""
+    """Return the last fine-tuning of each method and seed, with the newest commit."""
     runs: Runs = {method: {} for method in LABELS}
-    for result in read_results(log):
-        if "seed" in result:
+    results = [result for result in read_results(log) if "seed" in result]
+    for result in results:
+        if result["commit"] == results[-1]["commit"]:
             runs[result["method"]][result["seed"]] = result
     return {method: by_seed for method, by_seed in runs.items() if by_seed}
 
@@ -210,6 +211,7 @@ def draw(results: Path) -> Figure:
     title = "Fine-tuning distilgpt2 on two nodes at 1 Gbit/s"
     figure, (panel,) = figures.create_panels(1, 1, (7.0, 3.2), title)
     colors = {"hpctrain": figures.BLUE, "powersgd": figures.RED}
+    runs.pop(EARLIER, None)
     for method, by_seed in runs.items():
         _, seconds, losses = zip(*by_seed[SEEDS[0]]["curve"], strict=True)
         style = ".-" if method == "hpctrain" else ".--"

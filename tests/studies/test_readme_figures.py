@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from statistics import mean, median
+from statistics import mean
 
 from benchmarks.convergence import (
     distilgpt2,
@@ -39,40 +39,24 @@ def test_the_table_of_whole_commands_is_that_of_the_stored_results():
     assert interfaces.format_table(records) in OVERHEAD.read_text()
 
 
-def list_comparisons():
-    """Yield the quality and the link rate of each timed task, and the seconds of its methods."""
+def test_the_readme_says_what_was_timed_and_quotes_every_peer():
+    methods = ("hpctrain", "horovod16", "powersgd")
     runs = distilgpt2.read_fine_tunings()
-    loss = mean(distilgpt2.target_loss(runs, seed) for seed in distilgpt2.SEEDS)
-    seconds = {method: distilgpt2.seconds_to_target(runs, method) for method in runs}
-    yield f"to a loss of {loss:.2f}", "1gbit", seconds
+    seconds = [distilgpt2.seconds_to_target(runs, method) for method in methods]
+    expected = [["to Horovod's final loss", "1 Gbit/s", *map(distilgpt2.format_seconds, seconds)]]
     for rate in full_times.RATES:
         runs = full_times.read_whole_runs(rate)
-        accuracy = mean(run["accuracy"] for run in runs["hpctrain"])
-        seconds = {method: [run["step_s"] for run in runs[method]] for method in runs}
-        yield f"{accuracy:.0%} accuracy", rate, seconds
+        seconds = [[run["step_s"] for run in runs[method]] for method in methods]
+        cells = map(distilgpt2.format_seconds, seconds)
+        expected.append(["three epochs", format_rate(rate), *cells])
 
-
-def is_beyond_the_noise(ours, theirs):
-    """The ranges of three seeds must not overlap, and the medians must differ by over a quarter."""
-    if not len(ours) == len(theirs) == 3:
-        return False
-    faster, slower = sorted([ours, theirs], key=median)
-    return max(faster) < min(slower) and median(slower) > 1.25 * median(faster)
-
-
-def test_the_readme_quotes_only_comparisons_beyond_the_noise():
-    expected = []
-    for quality, rate, seconds in list_comparisons():
-        ours = seconds["hpctrain"]
-        peers = [seconds["horovod16"], seconds["powersgd"]]
-        cells = [
-            distilgpt2.format_seconds(s) if is_beyond_the_noise(ours, s) else "" for s in peers
-        ]
-        if any(cells):
-            expected.append([quality, format_rate(rate), distilgpt2.format_seconds(ours), *cells])
-
-    _, *rows = re.findall(r"^\| .*?\), (.*) \|$|^\| Task", (ROOT / "README.md").read_text(), re.M)
+    readme = (ROOT / "README.md").read_text()
+    rows = re.findall(r"^\| .*?\), (.*) \|$", readme, re.M)
     assert [[cell.strip() for cell in row.split("|")] for row in rows] == expected
+    ours, *peers = (mean(run["accuracy"] for run in runs[method]) for method in methods)
+    assert (
+        f"reaches {ours:.1%} accuracy, and the peers {min(peers):.1%} to {max(peers):.1%}" in readme
+    )
 
 
 def test_the_readmes_claim_on_many_nodes_is_that_of_the_stored_runs():
