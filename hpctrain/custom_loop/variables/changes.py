@@ -5,7 +5,7 @@ Nothing is pickled. A description is a plain scalar, or a tuple that begins with
     ("members", {key: description})     the marked object, in which these members have changed
     ("content", description, ...)       the marked object, with this content
     ("same", path)                      the object at another place
-    ("of job", description)             a clock reading or a stop flag, which a job keeps for itself
+    ("of job", description)             a clock reading, stop flag or temporary path, which stays
     ("guard", description)              a flag that lets the first lines of an epoch run only once
     ("position", description)           a value that a resumed epoch computes from `first_batch`
     ("unsaved",)                        something that is no state, such as a file
@@ -116,8 +116,10 @@ class ChangeFinder:
                 changes[key] = "position", change
             if not _is_single_value(values[key]):
                 continue
-            if any(self._roles.is_of_job(*name) for name in names[key]):
+            if any(self._roles.is_of_job(*n) or self._roles.is_scratch(*n) for n in names[key]):
                 changes[key] = "of job", change
+            elif type(change) is not int and any(self._roles.is_record(*n) for n in names[key]):
+                continue  # a best score, whereas a stage is a whole number
             elif any(unsaved & self._roles.list_guarded(*name) for name in names[key]):
                 changes[key] = UNSAVED  # it would keep the script from creating those again
             elif not self._repeated_guards.isdisjoint(names[key]):

@@ -33,11 +33,15 @@ _CONVERSIONS = re.compile(
 """The functions whose result is a time or a flag if an argument is one."""
 _SETUP_CALLS = re.compile(
     r"register_\w*hook|compile|setattr|makedirs|mkdir|init|watch|set_(?!description|postfix)\w+|"
-    r"(\w+_)?(en|dis)able(_\w+)?"
+    r"(\w+_)?(en|dis)able(_\w+)?|mk[ds]temp"
 )
 """The functions whose effect no checkpoint holds, and which every job must therefore call."""
 _ONE_TIME_CALLS = re.compile(r"add_param_group|(load|reset|save)\w*|(?!requires_grad)\w+_")
 """The functions whose effect outlasts their job, and which no later job may therefore repeat."""
+_DATA = re.compile(r"\w*(dataset|sampler|transform)s?")
+"""The objects that no checkpoint holds, so that every job must call their methods."""
+_PROGRESS = re.compile(r"(\w+_)?(epoch|step|it|iter|iteration|stage|phase)(_\w+)?")
+"""The names from which a stage is computed, unlike a best score."""
 _SAVED_ATTRIBUTES = ("requires_grad", "data", "grad")
 _ARITHMETIC = (ast.BinOp, ast.BoolOp, ast.UnaryOp, ast.Compare, ast.IfExp)
 
@@ -73,6 +77,8 @@ class _Source:
     """A function's result counts as an assignment to "NAME()"."""
     signaled: set[str] = field(default_factory=set)
     """What the handlers of signals set."""
+    final_tests: set[str] = field(default_factory=set)
+    """The names in the conditions that end a loop."""
     functions: list[range] = field(default_factory=list)
     """The lines of each outermost function."""
     definitions: dict[str, ast.FunctionDef] = field(default_factory=dict)
@@ -94,6 +100,10 @@ class Roles:
         self._guard_branches: dict[tuple[str, str], ast.If] = {}
         self._guard_lines: dict[tuple[str, str], range] = {}
         """The lines of the guard's function that follow it; for a module, all further lines."""
+        self._records: set[tuple[str, str]] = set()
+        """The guards that only grow or shrink, as under `if stage > current:`."""
+        self._scratch: set[tuple[str, str]] = set()
+        """The names that are assigned a new temporary path."""
 
     def read(self, file: str) -> None:
         """Add a file of the script."""
@@ -110,7 +120,13 @@ class Roles:
                 # As in `self.log = open(path); self.is_open = True`, whichever method tests it.
                 beside = (n for n, _, other in _parse(file).assignments if other == context)
                 self._guarded.setdefault((file, name), set()).update(beside)
-            if context.branch and _is_guard(name, value, context.branch.test, context):
+            if {"mkdtemp", "mkstemp"} & set(map(_last_word, ast.walk(value))):
+                self._scratch.add((file, name))
+            if not context.branch:
+                continue
+            if is_record := _is_record_of_progress(name, value, file, context):
+                self._records.add((file, name))
+            if is_record or _is_guard(name, value, context.branch.test, context):
                 assigned = (n for n, _, c in _parse(file).assignments if c.branch is context.branch)
                 self._guarded.setdefault((file, name), set()).update(assigned)
                 self._guard_branches[file, name] = context.branch
@@ -129,6 +145,14 @@ class Roles:
     def is_of_job(self, file: str, name: str) -> bool:
         """Return True if a name holds a clock reading, or a flag from a clock or a signal."""
         return name in self._shared or name in self._of_job.get(file, ())
+
+    def is_scratch(self, file: str, name: str) -> bool:
+        """Return True if a name holds a temporary path, which the next job's node may lack."""
+        return (file, name) in self._scratch
+
+    def is_record(self, file: str, name: str) -> bool:
+        """Return True if a guard holds the highest or lowest value so far, such as a stage."""
+        return (file, name) in self._records
 
     def is_position(self, file: str, name: str) -> bool:
         """Return True if a name is computed from `first_batch`, which a resume changes."""
@@ -157,6 +181,8 @@ class Roles:
                     return False
                 case ast.Call(function) if _ONE_TIME_CALLS.fullmatch(_last_word(function)):
                     return False
+                case ast.Expr(ast.Call(ast.Attribute(owner))) if _DATA.fullmatch(_last_word(owner)):
+                    is_setup = True
                 case ast.Call(function) if _last_word(function) not in definitions:
                     is_setup |= bool(_SETUP_CALLS.fullmatch(_last_word(function)))
                 case ast.Attribute(_, key, ast.Store()):
@@ -191,9 +217,12 @@ class Roles:
             inputs = [value]
             # Only a flag counts under `if time() > due:`, where a script may also validate.
             is_cleared = getattr(value, "value", None) is False and counts[name] == 2  # `running`
-            if context.branch and (is_cleared or _is_flag(value, may_be_one=name not in computed)):
+            is_counted = _is_counted_stop(name, value, file, context)
+            is_flag = is_cleared or is_counted or _is_flag(value, may_be_one=name not in computed)
+            if context.branch and is_flag:
                 inputs.append(context.branch.test)
-            if name not in sums and any(self._comes_from_job(n, file, context) for n in inputs):
+            is_sum = name in sums and not is_counted
+            if not is_sum and any(self._comes_from_job(n, file, context) for n in inputs):
                 self._add(file, name)
         return len(self._of_job[file]) > n_known
 
@@ -250,6 +279,38 @@ def _is_flag(value: ast.expr, *, may_be_one: bool) -> bool:
     return constant is True or is_text or (may_be_one and constant == 1)
 
 
+def _is_count(value: ast.expr) -> bool:
+    """Return True for the value of `x += 1`."""
+    match value:
+        case ast.BinOp(_, ast.Add(), ast.Constant(1)):
+            return True
+    return False
+
+
+def _is_counted_stop(name: str, value: ast.expr, file: str, context: _Context) -> bool:
+    """Return True for `stop += 1` in a branch that only sets flags, and so restarts no timer."""
+    source = _parse(file)
+    if not (context.branch and _is_count(value) and name in source.final_tests):
+        return False
+    beside = (each for _, each, other in source.assignments if other.branch is context.branch)
+    return all(_is_count(each) or isinstance(each, ast.Constant) for each in beside)
+
+
+def _is_record_of_progress(name: str, value: ast.expr, file: str, context: _Context) -> bool:
+    """Return True for `current = stage` under `if stage > current:`, but not for a best loss."""
+    for test in ast.walk(context.branch.test) if context.branch else ():
+        match test:
+            case ast.Compare(left, [ast.Gt() | ast.Lt()], [right]):
+                others = [side for side in (left, right) if context.name(side) != name]
+                if list(map(ast.dump, others)) == [ast.dump(value)]:
+                    origins = [
+                        v for n, v, _ in _parse(file).assignments if n == context.name(value)
+                    ]
+                    words = (_last_word(n) for each in (value, *origins) for n in ast.walk(each))
+                    return any(map(_PROGRESS.fullmatch, words))
+    return False
+
+
 def _is_guard(name: str, value: ast.expr, test: ast.expr, context: _Context) -> bool:
     """Return True if a test asks whether a name is set, and its branch gives it this value."""
     if isinstance(value, ast.Constant) and repr(value.value) == "0":  # it resets a counter
@@ -292,6 +353,8 @@ def _parse(file: str) -> _Source:
                 pairs = [(target, value)]
             case ast.Call(ast.Attribute(target, "fill_"), [value]):
                 pairs = [(target, value)]
+            case ast.If(test) | ast.While(test) if _ends_loop(node):
+                source.final_tests.update(map(context.name, ast.walk(test)))
             case ast.Return(ast.expr() as value) if context.function:
                 source.assignments.append((f"{context.function.name}()", value, context))
             case ast.Call(function, [_, handler]) if _last_word(function) == "signal":
@@ -305,12 +368,19 @@ def _parse(file: str) -> _Source:
             if name := context.name(target):
                 source.assignments.append((name, value, context))
     for name, value, _ in source.assignments:
-        if value in handlers and isinstance(value, (ast.Constant, ast.Name)):
+        is_set = value in handlers and isinstance(value, (ast.Constant, ast.Name))
+        if is_set or (_is_count(value) and getattr(value, "right", None) in handlers):
             source.signaled.add(name)
     for node, context in nodes:
         if node in handlers:
             source.signaled.update(filter(None, _list_names_set_by_call(node, context)))
     return source
+
+
+def _ends_loop(statement: ast.AST) -> bool:
+    """Return True for a `while`, and for an `if` that leaves a loop or the program."""
+    exits = (ast.While, ast.Break, ast.Return, ast.Raise)
+    return any(isinstance(n, exits) or _last_word(n) == "exit" for n in ast.walk(statement))
 
 
 def _list_names_set_by_call(node: ast.AST, context: _Context) -> list[str]:

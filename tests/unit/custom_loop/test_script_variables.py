@@ -7,6 +7,7 @@ import io
 import logging
 import random
 import signal
+import tempfile
 import time
 from argparse import Namespace
 from collections import Counter, defaultdict, deque
@@ -323,6 +324,50 @@ def flags_that_guard_what_no_checkpoint_holds(job):
                 log.write(step(job, inputs * args.scale))
 
 
+class Scaling(torch.utils.data.Dataset):
+    scale = shift = size = 1
+
+    def set_size(self, size):
+        self.size = size
+
+
+def stages_that_change_a_dataset(job):
+    dataset, rate = Scaling(), 1.0
+    current = shifted = sized = decayed = 0
+    with job.track() as track:
+        for epoch in track.epochs(4):
+            stage = min(epoch, 1)
+            if stage > current:
+                current = stage
+                dataset.scale = 2
+            if stage > decayed:  # a checkpoint holds this change
+                decayed = stage
+                rate *= 0.5
+                job.optimizer.param_groups[0]["lr"] *= 0.5
+            for inputs in job.batches():
+                if shifted < stage:
+                    shifted, dataset.shift = stage, 0
+                if stage != sized:
+                    sized = stage
+                    dataset.set_size(3)
+                step(job, rate * inputs * dataset.scale / dataset.size + dataset.shift)
+
+
+def best_scores_beside_what_no_checkpoint_holds(job):
+    report, best, most, improved = Scaling(), 9.0, 0, []
+    n_correct = iter([5, 7, 6, 6])
+    with job.track() as track:
+        for epoch in track.epochs(4):
+            job.train()
+            loss, correct = VALIDATION[epoch], next(n_correct)
+            if loss < best:
+                best = report.loss = loss
+                improved.append(epoch)
+            if correct > most:
+                most = report.correct = correct
+    return best, most, improved
+
+
 def setting_of_a_library_layer(job):
     job.model.append(nn.LeakyReLU(1.0))
     stages = [(0, 0.8), (1, 0.5), (3, 0.1)]
@@ -370,6 +415,8 @@ def tracked_dictionary(job):
         own_resume_code,
         flags_that_guard_a_creation,
         flags_that_guard_what_no_checkpoint_holds,
+        stages_that_change_a_dataset,
+        best_scores_beside_what_no_checkpoint_holds,
         setting_of_a_library_layer,
         first_batch_as_an_argument,
         tracked_dictionary,
@@ -487,6 +534,20 @@ def test_the_set_up_of_a_new_job_keeps_its_values(tmp_path):
     assert result == (Namespace(scratch="new", count=8), "new", ["old/0", "new/1"])
 
 
+def test_each_job_creates_its_own_temporary_folder(tmp_path):
+    def script(job, node):
+        folder = None
+        with job.track() as track:
+            for _ in track.epochs(2):
+                if folder is None:
+                    folder = Path(tempfile.mkdtemp(prefix=node, dir=tmp_path))
+                job.train()
+        return folder.name
+
+    launch(script, tmp_path / "run", 6, node="old")
+    assert launch(script, tmp_path / "run", node="new")[0][2].startswith("new")
+
+
 class Killer:
     is_asked = False
 
@@ -535,6 +596,9 @@ def test_clock_readings_and_stop_flags_belong_to_their_job(tmp_path):
         ("signal(SIGTERM, lambda *_: a.append(1))\nb = bool(a)", "a b"),
         ("a = torch.tensor([int(time() > end)])\nif a.item():\n b = 1", "a b"),
         ("a = True\nif time() > end:\n a = False\nb = [time() > end]", "a b"),
+        ("def f(*_):\n global a\n a += 1\nsignal(SIGTERM, f)\na = b = 0\nb += 1", "a"),
+        ("a = b = 0\nif time() > end:\n a += 1\n b += 1\nif a:\n sys.exit()", "a"),
+        ("a = 0\nwhile a < 9:\n if time() > due:\n  a += 1\n  due += 600", ""),
         ("if exists('STOP'):\n a = True", "a"),
         ("if exists(file):\n a = load(file)\nelse:\n a = 1e9\n b = 1\nb += 1", ""),
         ("a = 0\na += n\na = time() - start\nb = 0\nb += time() - start", "b"),
