@@ -43,7 +43,7 @@ from hpctrain.exchange.topk.shard_step import ShardStep
 from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.state import shard_bounds
 from hpctrain.transport.bundled_transfers import RowHop, portable_sum, send_rows
-from hpctrain.transport.pinned_memory import download, upload
+from hpctrain.transport.pinned_memory import AsyncHostCopy, upload
 from hpctrain.transport.routes import Messages
 
 
@@ -86,6 +86,7 @@ def _sum_exclusively(current: ShardStep, senders: Senders) -> Messages:
     # Round 2: send every sender the local values at the indices that the receiver selected.
     starts_M1 = upload(np.array(bounds)[:, :1], acc_N.device)
     indices_MC = (chosen.indices_MC + starts_M1).clamp_(max=len(acc_N) - 1)
+    indices_on_host = AsyncHostCopy(indices_MC.int())  # it arrives before this round's messages
     chosen = SparseRows(indices_MC, acc_N[indices_MC].where(chosen.valid_MC, 0.0), chosen.valid_MC)
     messages_MB, sent_MC = value_codec.encode(chosen)
     subtract(chosen, sent_MC)
@@ -101,9 +102,12 @@ def _sum_exclusively(current: ShardStep, senders: Senders) -> Messages:
     subtract(sums, rounded_1C - total_1C)
     received_MB = yield from send(third.allgather_hop, message_1B)
 
-    sums = replace(chosen, values_MC=decode(value_codec, received_MB).values_MC)
-    results_MB = yield from download(results.codec.encode(sums)[0])
-    results_MB[:, :HEADER_BYTES] = received_MB[:, :HEADER_BYTES]  # they hold the statistics
+    # Inserting the indices into the last messages needs no further wait for a GPU.
+    _, index_bytes, value_bytes = results.codec.sections
+    results_MB = np.zeros((senders.count, results.nbytes), np.uint8)
+    results_MB[:, :HEADER_BYTES] = received_MB[:, :HEADER_BYTES]
+    results_MB[:, index_bytes] = indices_on_host.wait_and_get_tensor().numpy().view(np.uint8)
+    results_MB[:, value_bytes] = received_MB[:, value_codec.sections[-1]]
     return results_MB
 
 
@@ -115,14 +119,12 @@ class ExclusivePartitions(SparseCollective):
     def make_formats(
         self, n: int, k: int, coding: SparseEncoding, weights: SelectionWeights | None = None
     ) -> tuple[MessageFormat, MessageFormat]:
-        """Return the format of the rounds, and the lossless one in which the node reads the sum."""
+        """Return the format of the rounds, and the one in which the node reads the sum."""
         _, longest = shard_bounds(n, 0, self.n_senders)
         capacity = math.ceil(k / self.n_senders)
         return (
             MessageFormat(BlockCyclicPartition(longest, 1), capacity, coding),
-            MessageFormat(
-                BlockCyclicPartition(n, 1), capacity, SparseEncoding("uint32", "float32")
-            ),
+            MessageFormat(BlockCyclicPartition(n, 1), capacity, replace(coding, index="uint32")),
         )
 
     def sent_bytes(self, coding: SparseEncoding, k: int) -> float:
