@@ -5,10 +5,10 @@
     python -m benchmarks.convergence.topk_adamw table
 
 The nodes are simulated, have one rank each, and form groups with slice leaders. Every method has
-dense training's optimizer and learning rate. Seed 1 chose the defaults; 11 to 13 report them. The
-low-rank part was not fitted on `cnn` and `four-methods`. Seed 11 of `word-gpt` showed where the
-residual's decay is still needed. `four-methods` is configs/full.toml with AdamW, and always runs as
-8 processes on 4 simulated nodes, with Horovod.
+dense training's optimizer and learning rate. Seeds 1 and 71 chose the defaults; 11 to 13 report
+them. The low-rank part was not fitted on `cnn` and `four-methods`. Seed 11 of `word-gpt` showed
+where the residual's decay is still needed. `four-methods` is configs/full.toml with AdamW, and
+always runs as 8 processes on 4 simulated nodes, with Horovod.
 """
 
 from __future__ import annotations
