@@ -298,7 +298,9 @@ def _is_counted_stop(name: str, value: ast.expr, file: str, context: _Context) -
 
 def _is_record_of_progress(name: str, value: ast.expr, file: str, context: _Context) -> bool:
     """Return True for `current = stage` under `if stage > current:`, but not for a best loss."""
-    for test in ast.walk(context.branch.test) if context.branch else ():
+    if context.branch is None:
+        return False
+    for test in ast.walk(context.branch.test):
         match test:
             case ast.Compare(left, [ast.Gt() | ast.Lt()], [right]):
                 others = [side for side in (left, right) if context.name(side) != name]
