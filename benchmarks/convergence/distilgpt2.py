@@ -140,7 +140,7 @@ def fine_tune(
             torch.save(held_out, folder / distilgpt2_job.HELD_OUT_FILE)
             result_file = folder / distilgpt2_job.RESULT_FILE
             ends_early = until_target and method != BASELINE
-            end_loss = target_loss(read_fine_tunings(), seed) if ends_early else 0.0
+            end_loss = last_target_loss(seed) if ends_early else 0.0
             settings = list_settings(seed, budget_s, end_loss)
             try:
                 run_method(cluster, folder, method, settings, earlier)
@@ -153,11 +153,12 @@ def fine_tune(
 
 
 def read_fine_tunings(log: Path = LOG) -> Runs:
-    """Return the last fine-tuning of each method and seed, with the newest commit."""
+    """Return each method's and seed's last fine-tuning, at the newest commit with both peers."""
     runs: Runs = {method: {} for method in LABELS}
     results = [result for result in read_results(log) if "seed" in result]
+    commit = [result["commit"] for result in results if result["method"] == "powersgd"][-1]
     for result in results:
-        if result["commit"] == results[-1]["commit"]:
+        if result["commit"] == commit:
             runs[result["method"]][result["seed"]] = result
     return {method: by_seed for method, by_seed in runs.items() if by_seed}
 
@@ -165,6 +166,12 @@ def read_fine_tunings(log: Path = LOG) -> Runs:
 def target_loss(runs: Runs, seed: int) -> float:
     """Return Horovod's final loss."""
     return float(runs[BASELINE][seed]["curve"][-1][2])
+
+
+def last_target_loss(seed: int) -> float:
+    """Return the final loss of Horovod's last fine-tuning with this seed."""
+    runs = [r for r in read_results(LOG) if r["method"] == BASELINE and r.get("seed") == seed]
+    return target_loss({BASELINE: {seed: runs[-1]}}, seed)
 
 
 def seconds_to_loss(run: Result, target: float) -> float | None:

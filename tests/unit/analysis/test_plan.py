@@ -188,7 +188,8 @@ def test_the_manual_has_the_same_limits_on_nodes():
     topk_nodes = BY_NAME["topk"].max_nodes["adamw"]
     ortholoco_nodes = BY_NAME["ortholoco"].max_nodes["adamw"]
     assert f"| Fine-tuning on up to {topk_nodes} nodes | Top-k |" in page
-    assert f"| Pretraining on up to {ortholoco_nodes} nodes | OrthoLoCo |" in page
+    assert f"| Pretraining on up to {topk_nodes} nodes | Top-k |" in page
+    assert f"OrthoLoCo on at most {ortholoco_nodes}." in page
 
 
 def test_links_are_parsed_from_text_and_from_doctor_reports(tmp_path):
