@@ -4,8 +4,9 @@
     python -m benchmarks.speed.interfaces --earlier CHECKOUT
 
 It needs an idle machine and `tools/setup frameworks`. Each case has a small input, and one that is
-ten times larger. The commands take turns, with one thread each. The models are tiny, so the
-ratios show fixed costs. The memory is the peak of a command's largest process.
+ten times larger. The commands take turns, with one thread each, but tokenizers use all cores. The
+models are tiny, so the ratios show fixed costs. The memory is the peak of a command's largest
+process.
 
 With `--earlier`, the hpctrain of another checkout runs in the same turns, on runs that it has
 prepared itself. It skips the commands that it lacks.

@@ -113,6 +113,13 @@ CASES = {
         python("plain_use.py", "export"),
         TRAINED_LARGE_MODEL,
     ),
+    "tokenize": Case(
+        "`tokenize`",
+        1_000,
+        hpctrain("tokenize", "corpus.jsonl", "--tokenizer", "bpe", "--out", "runs/tokens.npy"),
+        python("plain_tokenizing.py"),
+        (python("inputs.py", "corpus"),),
+    ),
     "stop": interruption("stop"),
     "resume": interruption("resume"),
 }

@@ -1,5 +1,6 @@
 """Write the random input of the kind that the argument names."""
 
+import json
 import string
 import struct
 import sys
@@ -76,6 +77,21 @@ def text_table():
     sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 1}
     config = BertConfig(vocab_size=len(tokens), num_hidden_layers=1, **sizes)
     BertForSequenceClassification(config).save_pretrained("bert")
+
+
+def corpus():
+    """Write documents of 400 random words, and a byte-level BPE tokenizer that has learned some."""
+    from tokenizers import ByteLevelBPETokenizer
+    from transformers import PreTrainedTokenizerFast
+
+    letters = list(string.ascii_lowercase)
+    words = np.array(["".join(random.choice(letters, n)) for n in random.integers(2, 9, 5000)])
+    texts = [" ".join(random.choice(words, 400)) for _ in range(SIZE)]
+    Path("corpus.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
+    bpe = ByteLevelBPETokenizer()
+    bpe.train_from_iterator(texts[:100], 8000, show_progress=False, special_tokens=["<end>"])
+    bpe.save("bpe.json")
+    PreTrainedTokenizerFast(tokenizer_file="bpe.json", eos_token="<end>").save_pretrained("bpe")
 
 
 def function():
