@@ -12,8 +12,8 @@ number of steps.
 `tune` tries learning rates of dense training in one process. `train` gives each method the same
 time, and needs root and an idle core for each node. The target is Horovod's final loss with the
 same seed. `benchmarks.speed.real_model_step` shows that float16 is Horovod's faster format. The
-method `earlier` is the hpctrain of another checkout. All commands need `transformers`, and
-`hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
+method `earlier` is the hpctrain of another checkout, which the nodes see only outside /tmp. All
+commands need `transformers`, and `hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
 """
 
 from __future__ import annotations

@@ -142,8 +142,8 @@ def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float) -> Re
 
 
 def format_table() -> str:
-    """Return the last stored run of each program, on each number of nodes."""
-    latest = {(run["nodes"], run["method"]): run for run in read_results(LOG)}
+    """Return the last stored run of each program, number of nodes and length."""
+    latest = {(run["nodes"], run["method"], run["steps"]): run for run in read_results(LOG)}
     rows = []
     for run in latest.values():
         setup = [str(run["nodes"]), run["method"], str(run["steps"])]
