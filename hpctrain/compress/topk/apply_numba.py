@@ -128,17 +128,24 @@ _FACTOR = float32[:, ::1]
 
 @inlined
 def _add_product(out_N, left_JR, right_JC, start):  # type: ignore[no-untyped-def]
-    """Add the elements of the factors' product from `start` on, two terms in each pass."""
-    width = right_JC.shape[1]
+    """Add the elements of the factors' product from `start` on, four terms in each pass."""
+    n_terms, width = right_JC.shape
     done = 0
     while done < len(out_N):
         row, column = divmod(start + done, width)
         length = min(width - column, len(out_N) - done)
-        for j in range(0, len(left_JR), 2):
+        for j in range(0, n_terms, 4):
             first, second = left_JR[j, row], left_JR[j + 1, row]
+            if j + 2 == n_terms:  # an odd rank leaves two terms
+                for i in range(uint64(length)):
+                    at, c = uint64(done) + i, uint64(column) + i
+                    out_N[at] = out_N[at] + first * right_JC[j, c] + second * right_JC[j + 1, c]
+                break
+            third, fourth = left_JR[j + 2, row], left_JR[j + 3, row]
             for i in range(uint64(length)):
                 at, c = uint64(done) + i, uint64(column) + i
-                out_N[at] = out_N[at] + first * right_JC[j, c] + second * right_JC[j + 1, c]
+                total = out_N[at] + first * right_JC[j, c] + second * right_JC[j + 1, c]
+                out_N[at] = total + third * right_JC[j + 2, c] + fourth * right_JC[j + 3, c]
         done += length
 
 

@@ -176,13 +176,21 @@ class MatrixKernels:
                 sum_RC = moves[position].source_N.view(matrix.height, -1)
                 rows_R, columns_C = _sum_dense_squares(sum_RC, portable=matrices.is_portable)
                 means += [rows_R / matrix.width, columns_C / matrix.height]
-                marks[position] = is_received_N = sum_RC.flatten() != 0
-                counts_F[matrix.rows] = is_received_N.view_as(sum_RC).count_nonzero(1)
+                marks[position], counts_F[matrix.rows] = _find_received(sum_RC)
             if earlier:
                 marks[position] = _mark_nonzeros([marks[position], earlier.marks[position]])
         if earlier:
             counts_F = torch.maximum(counts_F, earlier.counts_F)
         return Arrivals(torch.cat(means), counts_F, marks)
+
+
+def _find_received(sum_RC: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the (N,) mask of a dense sum's non-zero elements, and their (R,) number by row."""
+    if sum_RC.is_cpu and sum_RC.dtype == torch.float32:  # torch takes eight times as long here
+        mask_RC = sum_RC.numpy() != 0
+        return torch.from_numpy(mask_RC.ravel()), torch.from_numpy(np.count_nonzero(mask_RC, 1))
+    is_received_RC = sum_RC != 0
+    return is_received_RC.flatten(), is_received_RC.count_nonzero(1)
 
 
 def _mark_nonzeros(vectors: Sequence[Tensor | SparseVector]) -> Tensor:

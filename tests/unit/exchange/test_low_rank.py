@@ -133,11 +133,12 @@ def test_a_model_of_narrow_matrices_keeps_the_density_that_it_has_without_the_pa
 
 @pytest.mark.parametrize("kernel", ["numpy", "numba"])
 @pytest.mark.parametrize("shape", [(367, 109), (3, 40_001), (5000, 1)])
-def test_a_factored_matrix_adds_its_terms_in_order(shape, kernel, monkeypatch):
+@pytest.mark.parametrize("n_terms", [2, 4, 10])
+def test_a_factored_matrix_adds_its_terms_in_order(n_terms, shape, kernel, monkeypatch):
     monkeypatch.setattr(kernel_threads, "MIN_ELEMENTS_PER_THREAD", 1)
     monkeypatch.setattr(torch, "get_num_threads", lambda: 3)
     generator = torch.Generator().manual_seed(0)
-    left_JR, right_JC = (torch.randn(4, length, generator=generator) for length in shape)
+    left_JR, right_JC = (torch.randn(n_terms, n, generator=generator) for n in shape)
     source_N = torch.randn(shape, generator=generator).flatten()
     terms = [torch.outer(*pair).flatten() for pair in zip(left_JR, right_JC, strict=True)]
     matrix = FactoredMatrix(left_JR, right_JC, kernel)
