@@ -23,6 +23,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from enum import Enum
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
@@ -116,7 +117,9 @@ class ChangeFinder:
                 changes[key] = "position", change
             if not _is_single_value(values[key]):
                 continue
-            if any(self._roles.is_of_job(*n) or self._roles.is_scratch(*n) for n in names[key]):
+            is_path = isinstance(values[key], (str, PurePath))
+            is_scratch = is_path and any(self._roles.is_scratch(*n) for n in names[key])
+            if is_scratch or any(self._roles.is_of_job(*n) for n in names[key]):
                 changes[key] = "of job", change
             elif type(change) is not int and any(self._roles.is_record(*n) for n in names[key]):
                 continue  # a best score, whereas a stage is a whole number

@@ -23,9 +23,11 @@ from hpctrain.custom_loop.variables.scopes import Scope
 
 _SOURCES = re.compile(
     r"(time|monotonic|perf_counter|process_time)(_ns)?|(default_)?timer|(utc)?now|Wtime|"
-    r"elapsed_time|exists|is_?file|is_set"
+    r"elapsed_time|exists|is_?file|is_set|"
+    r"signals?_received|(stop|shutdown|termination)_requested|should_preempt"
 )
 """The functions that read a clock, or look for a request to stop."""
+_TEMPORARY = {"mkdtemp", "mkstemp", "TemporaryDirectory", "NamedTemporaryFile"}
 _CONVERSIONS = re.compile(
     r"int|float|bool|round|abs|min|max|any|(as_)?tensor|Tensor|timedelta|"
     r"sum|mean|broadcast|bcast|allreduce"
@@ -103,7 +105,7 @@ class Roles:
         self._records: set[tuple[str, str]] = set()
         """The guards that only grow or shrink, as under `if stage > current:`."""
         self._scratch: set[tuple[str, str]] = set()
-        """The names that are assigned a new temporary path."""
+        """The names that are computed from a new temporary file or folder."""
 
     def read(self, file: str) -> None:
         """Add a file of the script."""
@@ -120,8 +122,9 @@ class Roles:
                 # As in `self.log = open(path); self.is_open = True`, whichever method tests it.
                 beside = (n for n, _, other in _parse(file).assignments if other == context)
                 self._guarded.setdefault((file, name), set()).update(beside)
-            if {"mkdtemp", "mkstemp"} & set(map(_last_word, ast.walk(value))):
-                self._scratch.add((file, name))
+            for node in ast.walk(value):
+                if _last_word(node) in _TEMPORARY or self.is_scratch(file, context.name(node)):
+                    self._scratch.add((file, name))
             if not context.branch:
                 continue
             if is_record := _is_record_of_progress(name, value, file, context):
@@ -147,7 +150,7 @@ class Roles:
         return name in self._shared or name in self._of_job.get(file, ())
 
     def is_scratch(self, file: str, name: str) -> bool:
-        """Return True if a name holds a temporary path, which the next job's node may lack."""
+        """Return True if a path under this name is temporary, so that the next job may lack it."""
         return (file, name) in self._scratch
 
     def is_record(self, file: str, name: str) -> bool:

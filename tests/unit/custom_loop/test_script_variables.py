@@ -11,6 +11,7 @@ import tempfile
 import time
 from argparse import Namespace
 from collections import Counter, defaultdict, deque
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -548,6 +549,22 @@ def test_each_job_creates_its_own_temporary_folder(tmp_path):
     assert launch(script, tmp_path / "run", node="new")[0][2].startswith("new")
 
 
+def test_a_path_in_a_temporary_folder_is_new_but_a_result_from_there_is_restored(tmp_path):
+    def script(job):
+        file, total = None, 0
+        with ExitStack() as stack, job.track() as track:
+            for _ in track.epochs(2):
+                if file is None:
+                    folder = stack.enter_context(tempfile.TemporaryDirectory(dir=tmp_path))
+                    file = Path(folder, "scores")
+                job.train()
+                total += file.write_text("four")
+        return total
+
+    launch(script, tmp_path / "run", 6)
+    assert launch(script, tmp_path / "run")[0][2] == 8
+
+
 class Killer:
     is_asked = False
 
@@ -600,6 +617,7 @@ def test_clock_readings_and_stop_flags_belong_to_their_job(tmp_path):
         ("a = b = 0\nif time() > end:\n a += 1\n b += 1\nif a:\n sys.exit()", "a"),
         ("a = 0\nwhile a < 9:\n if time() > due:\n  a += 1\n  due += 600", ""),
         ("if exists('STOP'):\n a = True", "a"),
+        ("if any(handler.signals_received()):\n a = True\nb = core.should_preempt()", "a b"),
         ("if exists(file):\n a = load(file)\nelse:\n a = 1e9\n b = 1\nb += 1", ""),
         ("a = 0\na += n\na = time() - start\nb = 0\nb += time() - start", "b"),
         ("a, b = train(time())\na = {'seconds': time()}\nb = f'{time()}.pt'", ""),
