@@ -108,6 +108,8 @@ def _drop_repeated_headers(frame: Any, kwargs: dict[str, Any]) -> Any:
     """Return a DataFrame without the rows that repeat its names, as after `cat a.csv b.csv`."""
     import pandas
 
+    if len(frame.columns) == 1:  # a list of words may well hold the word that names it
+        return frame
     repeats = frame
     for name in frame:
         if len(repeats) and isinstance(name, str) and not re.match(NAMELESS, name):

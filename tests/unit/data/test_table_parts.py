@@ -221,6 +221,12 @@ def test_a_repeated_header_is_no_row(encoding, options, index):
     assert read_dataframe(Path("t"), {})["y"].tolist() == 2 * part["y"].tolist()
 
 
+def test_a_single_column_keeps_a_cell_that_equals_its_name():
+    Path("t").write_text("word\napple\nword\npear\n")
+    [frame] = iter_frames(Path("t"), {}, ["word"])
+    assert frame["word"].tolist() == ["apple", "word", "pear"]
+
+
 def test_a_single_column_of_another_name_is_named():
     Path("t").write_text("text\nThe review was good\nToo cold for me\n")
     with pytest.raises(ConfigError, match="there is no column review in t, which has text;"):
