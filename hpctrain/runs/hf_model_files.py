@@ -215,8 +215,11 @@ def write_merged_folder(run_folder: Path, out: Path, model: Any) -> None:
 
 def _write_files(folder: Path, contents: dict[Path, bytes]) -> None:
     for name, content in contents.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        write_atomic(folder / name, content)
+        path = folder / name
+        if path.is_file() and path.read_bytes() == content:
+            continue  # the base's folder belongs to the run, which may be read-only
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(path, content)
 
 
 def remove_hf_config(run_folder: Path, out: Path) -> None:

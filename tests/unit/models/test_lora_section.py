@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -423,6 +424,19 @@ def test_a_pipeline_takes_a_run_whose_saved_config_names_the_base():
     for folder in "moved", "exported":
         classify = transformers.pipeline("text-classification", folder, device="cpu")
         assert classify(" ".join(WORDS[1:9]))[0]["score"] == pytest.approx(expected, abs=1e-5)
+
+
+@pytest.mark.parametrize("options", [[], ["--adapter"]], ids=["merged", "adapter"])
+def test_an_export_to_a_folder_writes_nothing_into_the_run(options):
+    def read_times():
+        return {path: path.stat().st_mtime_ns for path in Path("run").rglob("*")}
+
+    train()
+    for path in Path("run").rglob("*"):
+        os.utime(path, (0, 0))
+    before = read_times()
+    assert run_command_line(["export", "run", "exported", *options]) == 0
+    assert read_times() == before
 
 
 def test_an_adapter_that_cannot_be_merged_is_exported_on_request():
