@@ -375,11 +375,11 @@ def find_loaded_library(name: str = "libmpi") -> Path | None:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return None
-    # The line of a mapped file ends with its absolute path.
-    files = {Path(line[line.index("/") :]) for line in maps.splitlines() if "/" in line}
-    for file in files:
-        if file.name.startswith(f"{name}.so"):
-            return file
+    # The line of a mapped file ends with its absolute path. PyTorch maps so many files that a
+    # `Path` for each line would delay every start.
+    for line in maps.splitlines():
+        if "/" in line and line.rpartition("/")[2].startswith(f"{name}.so"):
+            return Path(line[line.index("/") :])
     return None
 
 
