@@ -21,6 +21,7 @@ from hpctrain.analysis.critical_batch_search import find_critical_batch
 from hpctrain.analysis.gradient_diversity import measure_gradient_diversity
 from hpctrain.cli.main import run_command_line
 from hpctrain.config.loader import load_config
+from hpctrain.config_base import Evaluate
 from hpctrain.research.exchange.quantize import QuantizeExchange
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
@@ -87,6 +88,12 @@ def rounding_seed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(QuantizeExchange, "_seed", always_zero, raising=False)
 
 
+@pytest.fixture
+def whole_validation_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """These releases did not shrink the default batch, and other batches round the loss anew."""
+    monkeypatch.setattr(Evaluate, "has_default_batch", False)
+
+
 def resume(
     run: Path, size: int, per_node: int = 1, overrides: Sequence[str] = ()
 ) -> dict[str, float]:
@@ -125,7 +132,7 @@ def count_ranks(name: str) -> tuple[int, int]:
         ("0.3.0/diloco", ['sync=[{kind="diloco", every=8}]']),
     ],
 )
-@pytest.mark.usefixtures("array_file", "rounding_seed")
+@pytest.mark.usefixtures("array_file", "rounding_seed", "whole_validation_batch")
 def test_a_run_restores_its_tensors_and_position_and_finishes(name, overrides, tmp_path, capsys):
     run = shutil.copytree(stored_path(name), tmp_path / "run")
     with record_restored() as restored, record_first_step() as first_step:
