@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from hpctrain.transport.communicator import Communicator
 
@@ -17,6 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 Tree = dict[str, Any]
 MESSAGE_PREFIX = "gpu benchmark: "
 """Marks the lines of the ranks' output that are meant for `runner.py`."""
+_DESTROYED_GROUPS: list[object] = []
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,16 @@ class Part:
 
 ALL_GPUS = 0
 """As `Part.ranks`: one rank for each GPU, of which there must be several."""
+
+
+def destroy_process_group() -> None:
+    """Destroy torch's default process group, but keep its object until the rank ends.
+
+    The callbacks of DDP's hooks refer to the group, and one of Gloo's threads frees them. If they
+    held the last reference, that thread would join itself, which aborts the rank.
+    """
+    _DESTROYED_GROUPS.append(dist.group.WORLD)
+    dist.destroy_process_group()
 
 
 def send_message(kind: str, **fields: object) -> None:

@@ -27,13 +27,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 
 import hpctrain
-from benchmarks.gpu.bench import GpuBenchmark
+from benchmarks.gpu.bench import GpuBenchmark, destroy_process_group
 from benchmarks.gpu.comparison import read_algorithm, uses_triton
 from benchmarks.gpu.models import VOCABULARY, build_gpt
 from hpctrain.control.device_setup import choose_device
@@ -193,7 +192,7 @@ def measure_rows(comm: Communicator, folder: Path, *, tiny: bool) -> Iterator[Se
             figures = result.step_ms, ratio, 1e-9 * result.peak_bytes, result.last_loss
             yield name, *(f"{figure:.2f}" for figure in figures), verdict
             shutil.rmtree(out, ignore_errors=True)
-    dist.destroy_process_group()
+    destroy_process_group()
 
 
 def record_table(bench: GpuBenchmark) -> None:

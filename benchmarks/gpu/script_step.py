@@ -19,7 +19,7 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 
 import hpctrain
-from benchmarks.gpu.bench import GpuBenchmark, Tree
+from benchmarks.gpu.bench import GpuBenchmark, Tree, destroy_process_group
 from benchmarks.gpu.models import GPTS
 
 COMPARED_MODELS = ("124m", "1.3b")
@@ -77,7 +77,7 @@ def time_step(case: Case, bench: GpuBenchmark) -> None:
     dist.init_process_group(backend, store=store, rank=0, world_size=1)
     block_ends = train(case, bench)
     checkpoint_s = time.perf_counter() - block_ends[-1]
-    dist.destroy_process_group()
+    destroy_process_group()
 
     block = GPTS[case.model if on_gpu else "tiny"].timed_steps
     ms = 1e3 * statistics.median(b - a for a, b in pairwise(block_ends[1:])) / block

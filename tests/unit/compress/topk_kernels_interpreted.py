@@ -1,6 +1,7 @@
 """Top-k's Triton kernels against the reference.
 
-`test_topk_fused.py` runs this file in Triton's interpreter. On a GPU, pytest can run it directly.
+`test_topk_fused.py` runs this file in Triton's interpreter. On a GPU, run it directly with
+`pytest --noconftest`, because `conftest.py` hides the GPUs.
 """
 
 from __future__ import annotations
