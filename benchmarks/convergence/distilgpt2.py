@@ -206,7 +206,8 @@ def format_table() -> str:
         setup = format_seconds([run["setup_s"] for run in by_seed.values()], digits=1)
         step = format_seconds([median(run["step_s"]) for run in by_seed.values()], digits=2)
         reached = format_seconds(seconds_to_target(runs, method))
-        final_loss = f"{by_seed[SEEDS[0]]['curve'][-1][2]:.3f}"
+        _, end_s, loss = by_seed[SEEDS[0]]["curve"][-1]
+        final_loss = f"{loss:.3f}" if end_s >= BUDGET_S else "ended at the target"
         rows.append([LABELS[method], str(len(by_seed)), setup, step, reached, final_loss])
     header = ["Method", "Seeds", "Set-up", "A step", "Time to Horovod's final loss"]
     return markdown_table([*header, f"Final loss of seed {SEEDS[0]}"], rows)

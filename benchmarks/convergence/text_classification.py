@@ -142,8 +142,10 @@ def run_hpctrain(cluster: Cluster, folder: Path, seed: int, epochs: float) -> Re
 
 
 def format_table() -> str:
-    """Return the last stored run of each program, number of nodes and length."""
-    latest = {(run["nodes"], run["method"], run["steps"]): run for run in read_results(LOG)}
+    """Return the newest commit's last run of each program, number of nodes and length."""
+    runs = read_results(LOG)
+    newest = [run for run in runs if run["commit"] == runs[-1]["commit"]]
+    latest = {(run["nodes"], run["method"], run["steps"]): run for run in newest}
     rows = []
     for run in latest.values():
         setup = [str(run["nodes"]), run["method"], str(run["steps"])]

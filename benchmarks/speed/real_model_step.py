@@ -39,8 +39,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from benchmarks.faults.harness.results_file import markdown_table
-from benchmarks.figures import format_rate
 from benchmarks.speed.harness import (
     describe_setup,
     make_parser,
@@ -119,14 +117,6 @@ CASES = {
     "resnet50-1x2": Case("resnet50", Layout(1, 2)),
     "distilgpt2-many": Case("distilgpt2", Layout(2, 1, "1gbit"), ("plain", "full", "many", "int4")),
     "distilgpt2-script": Case("distilgpt2", Layout(2, 1, "1gbit"), ("plain", "script")),
-}
-COLUMNS = {
-    "plain": "Plain loop",
-    "full": "hpctrain, top-k",
-    "dense": "hpctrain, dense",
-    "powersgd": "PowerSGD",
-    "horovod": "Horovod, float32",
-    "horovod16": "Horovod, float16",
 }
 LOOP_WAYS = ("plain", "script", "horovod", "horovod16", "powersgd")
 _GROUPS_AND_DIVERSITY = ["topology.groups=auto", "batch.measure=on"]
@@ -227,18 +217,6 @@ def summarize(case: Case, measured: dict[Job, list[Figures]]) -> dict[str, Any]:
         for figures in ways.values():
             figures["over_plain"] = round(figures["step_s"] / ways["plain"]["step_s"], 3)
     return ways
-
-
-def format_table(results: dict[str, Any]) -> str:
-    """Return the manual's table of the cases with peers, in seconds per step."""
-    rows = []
-    for name, case in CASES.items():
-        if "powersgd" in case.ways:
-            ways = results[name]["ways"]
-            steps = [f"{ways[way]['step_s']:.2f} s" if way in ways else "" for way in COLUMNS]
-            links = "Not slowed" if case.layout.rate == "none" else format_rate(case.layout.rate)
-            rows.append([MODELS[case.model].repository.split("/")[1], links, *steps])
-    return markdown_table(["Model", "Links", *COLUMNS.values()], rows)
 
 
 def download_model(model: Model) -> None:

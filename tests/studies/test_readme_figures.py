@@ -14,7 +14,7 @@ from benchmarks.convergence import (
     topk_adamw,
 )
 from benchmarks.figures import format_rate
-from benchmarks.speed import node_scaling, real_model_step
+from benchmarks.speed import node_scaling
 from benchmarks.speed.interfaces import __main__ as interfaces
 from tests.cluster.cluster import ROOT
 
@@ -22,14 +22,10 @@ SLOW_NETWORKS = ROOT / "docs/benchmarks/slow-networks.md"
 OVERHEAD = ROOT / "docs/benchmarks/overhead.md"
 
 
-STEPS = json.loads((ROOT / "benchmarks/results/real_model_step.json").read_text())
-
-
 def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
     assert full_times.format_table() in SLOW_NETWORKS.read_text()
     assert text_classification.format_table() in SLOW_NETWORKS.read_text()
-    assert real_model_step.format_table(STEPS) in OVERHEAD.read_text()
 
 
 def test_the_table_of_whole_commands_is_that_of_the_stored_results():

@@ -26,6 +26,7 @@ from statistics import median
 from typing import Any
 
 from benchmarks.faults.harness.results_file import append_result, markdown_table
+from benchmarks.faults.harness.runner import describe_checkout
 from benchmarks.speed.interfaces.cases import CASES, Case, Command
 from benchmarks.speed.interfaces.installed import Installed
 from hpctrain.errors import EXIT_STOPPED
@@ -129,8 +130,7 @@ def main() -> None:
     args = parser.parse_args()
     if args.earlier and not (args.earlier / "hpctrain/__main__.py").is_file():
         parser.error(f"--earlier {args.earlier}: must be the root of a checkout of hpctrain")
-    commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], text=True).strip()
-    origin = {"commit": commit}
+    origin = describe_checkout()
     records = []
     with tempfile.TemporaryDirectory() as folder:
         packages = {"hpctrain": Installed.copy(ROOT, Path(folder, "current"))}
