@@ -167,12 +167,12 @@ def check_leaks(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def equal_draws(request: pytest.FixtureRequest) -> None:
-    """Unit tests draw the same random numbers in every run."""
-    if request.path.is_relative_to(ROOT / "tests" / "unit"):
-        import torch
+def equal_draws() -> None:
+    """A test draws the same numbers from torch in every run, and each of its ranks draws others."""
+    import torch
 
-        torch.default_generator.manual_seed(0)  # torch.manual_seed formats three tracebacks
+    rank = int(os.environ.get("PMIX_RANK") or os.environ.get("PMI_RANK") or 0)
+    torch.default_generator.manual_seed(rank)  # torch.manual_seed formats three tracebacks
 
 
 @pytest.fixture(autouse=True, scope="session")

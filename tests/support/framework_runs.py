@@ -1,4 +1,4 @@
-"""The data, the model and the stop of the tests of Lightning and the Trainer."""
+"""The data, the model and the stop of the tests of Lightning and Transformers."""
 
 from __future__ import annotations
 
@@ -45,3 +45,13 @@ def run(fit, *args, **extra):
         if isinstance(error.__cause__, SystemExit) and error.__cause__.code == EXIT_STOPPED:
             return None
         raise
+
+
+def assert_same_model(loaded: nn.Module, expected: nn.Module, tokens: torch.Tensor) -> None:
+    """Assert that two Hugging Face models have the same weights, bit for bit, and compute alike.
+
+    Their logits may differ in the last bits. `from_pretrained` leaves the weights unaligned in the
+    mapped file, and the rounding of a matrix product depends on the addresses of its operands.
+    """
+    torch.testing.assert_close(loaded.state_dict(), expected.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(loaded(tokens).logits, expected(tokens).logits)

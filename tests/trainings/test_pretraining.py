@@ -22,6 +22,7 @@ from hpctrain.transport.threads import RankError, run_threads
 from tests.support.device_training import SPARSE, TREE, train
 from tests.support.fake_gpu import one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
+from tests.support.framework_runs import assert_same_model
 from tests.support.recorded import lines
 from tests.support.text_tables import make_tokenizer
 
@@ -134,8 +135,7 @@ def test_the_example_pretrains_a_llama_that_transformers_loads():
     assert result.results["loss"] < math.log(259) / 2
     model = LlamaForCausalLM.from_pretrained(RUN)
     assert model.config.vocab_size == len(AutoTokenizer.from_pretrained(RUN)) == 259
-    ids = torch.arange(5)[None]
-    assert torch.equal(model(ids).logits, hpctrain.load(RUN)(ids).logits)
+    assert_same_model(model, hpctrain.load(RUN), torch.arange(5)[None])
 
 
 @pytest.mark.frameworks("transformers")

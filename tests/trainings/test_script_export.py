@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 import hpctrain
 from hpctrain.cli.export_model import export
 from hpctrain.custom_loop.resume.pretrained_files import save_pretrained_files
-from tests.support.framework_runs import run, stop
+from tests.support.framework_runs import assert_same_model, run, stop
 
 pytestmark = [pytest.mark.frameworks("transformers", "peft"), pytest.mark.filterwarnings("ignore")]
 
@@ -108,7 +108,7 @@ def test_a_model_of_a_plain_loop_is_exported_too(base, tmp_path):
     model = load_classifier(base)
     run(loop, model, tmp_path / "run")
     export(tmp_path / "run", str(tmp_path / "export"))
-    assert torch.equal(load_classifier(tmp_path / "export")(TOKENS).logits, model(TOKENS).logits)
+    assert_same_model(load_classifier(tmp_path / "export"), model, TOKENS)
 
 
 def test_a_scripts_own_files_in_pretrained_are_neither_deleted_nor_exported(base, tmp_path):
