@@ -288,11 +288,14 @@ def _restore_attribute(obj: Any, attribute: str, value: Any) -> None:
 
 
 def _move_to_device(value: Any, device: torch.device | str) -> Any:
+    """Move the tensors of a deserialized value, whose containers keep their types and bounds."""
     if isinstance(value, Tensor):
         return value.to(device)
     if isinstance(value, dict):
-        return {key: _move_to_device(entry, device) for key, entry in value.items()}
-    if type(value) in (list, tuple, deque):
+        return type(value)({key: _move_to_device(entry, device) for key, entry in value.items()})
+    if isinstance(value, deque):
+        return deque((_move_to_device(entry, device) for entry in value), value.maxlen)
+    if type(value) in (list, tuple):
         return type(value)(_move_to_device(entry, device) for entry in value)
     return value
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import random
 import shutil
-from collections import defaultdict
+from collections import OrderedDict, defaultdict, deque
 from copy import deepcopy
 from functools import partial
 
@@ -145,6 +145,7 @@ def attributes(L, Base):
             super().__init__()
             self.mean, self.all = torchmetrics.MeanMetric(), torchmetrics.CatMetric()
             self.losses, self.meter = defaultdict(list), Meter()
+            self.windows = {"loss": deque(maxlen=3), "batches": OrderedDict()}
 
         def on_train_epoch_start(self):
             self.scale *= 0.9
@@ -157,6 +158,10 @@ def attributes(L, Base):
             loss = self.loss(batch)
             self.mean(loss), self.all(loss), self.losses["train"].append(loss.detach())
             self.meter.total += loss.item()
+            self.windows["loss"].append(loss.item())
+            self.windows["batches"].setdefault(number)
+            self.windows["batches"].move_to_end(number)
+            self.log("window", sum(self.windows["loss"]))
             self.log("metric", self.mean, on_step=False, on_epoch=True)
             self.log("plain", loss, on_epoch=True)
             return loss
