@@ -138,9 +138,9 @@ def pytest_collection_finish() -> None:
     gc.enable()
 
 
-@pytest.fixture(autouse=True, scope="module")
+@pytest.fixture(autouse=True)
 def freeze_surviving_objects() -> None:
-    """Hide from the garbage collector what earlier files have imported.
+    """Hide from the garbage collector what earlier tests have imported.
 
     A tracked script searches all other objects for untracked state, on each of its simulated ranks.
     """
