@@ -4,6 +4,8 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from benchmarks.gpu import runner
 from benchmarks.gpu.bench import Options
 from benchmarks.gpu.parts import CHECKS, TIMINGS
@@ -30,11 +32,26 @@ def read_results(folder):
     return {line["name"]: line for line in lines}
 
 
-def test_the_gpu_benchmark_passes_all_checks_in_tiny_mode(tmp_path):
-    options = ["--tiny", "--profile", "--seconds", "3000", "--out", str(tmp_path)]
-    command = [sys.executable, "-m", "benchmarks.gpu", *options]
+def run_tiny(folder, *parts):
+    options = ["--tiny", "--profile", "--seconds", "3000", "--out", str(folder)]
+    command = [sys.executable, "-m", "benchmarks.gpu", *parts, *options]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=800)
     assert done.returncode == 0, done.stdout + done.stderr[-2000:]
+    return done
+
+
+def test_a_part_of_each_main_kind_runs_in_tiny_mode(tmp_path):
+    checks = ["full-low-rank", "script-int4", "config-topk", "loop-ddp", "case-peak-script"]
+    timings = ["exchange-124m-4x4-topk", "step-124m-ddp-track"]
+    run_tiny(tmp_path, *checks, *timings)
+    results = read_results(tmp_path)
+    assert {name.partition(":")[0] for name in results} == {"machine", *checks, *timings}
+    assert all(results[name]["text"].startswith("ok") for name in checks)
+
+
+@pytest.mark.release
+def test_the_gpu_benchmark_passes_all_checks_in_tiny_mode(tmp_path):
+    done = run_tiny(tmp_path)
     results = read_results(tmp_path)
     assert {name.partition(":")[0] for name in results} == {"machine", *CHECKS, *TIMINGS}
     assert all(results[name]["text"].startswith("ok") for name in CHECKS)

@@ -122,6 +122,7 @@ def test_an_unsupported_script_does_not_pass(tmp_path):
     assert "evaluates the loss several times" in result["findings"][-1]["text"]
 
 
+@pytest.mark.release
 def test_a_forgotten_average_is_named_in_a_scratch_run_folder(tmp_path):
     script = tmp_path / "train.py"
     text = (ROOT / "tests/verify/tracked.py").read_text()

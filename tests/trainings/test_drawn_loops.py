@@ -6,16 +6,18 @@ from pathlib import Path
 import pytest
 
 SCRIPT = Path(__file__).with_name("drawn_loops.py")
+SCRIPTS = ("attach", "reconcile", "track")
 CALLBACKS = ("lightning", "transformers")
 
 
 @pytest.mark.parametrize(
     ("entry_points", "seeds"),
     [
-        (("attach", "reconcile", "track"), (0, 6)),
+        (SCRIPTS, (0, 2)),
+        pytest.param(SCRIPTS, (2, 6), marks=pytest.mark.release),
         pytest.param(CALLBACKS, (3, 5), marks=pytest.mark.frameworks(*CALLBACKS)),
     ],
-    ids=["scripts", "callbacks"],
+    ids=["scripts", "more scripts", "callbacks"],
 )
 def test_drawn_loops_train_as_ddp_and_ignore_discarded_gradients(run_ranks, entry_points, seeds):
     options = ["--seeds", *seeds, "--entry-points", *entry_points]

@@ -8,10 +8,10 @@ from torch.optim import lr_scheduler
 from tests.trainings.drawn_resumes import SCHEDULERS, Job, Script, Stage, check_seeds, find_fault
 
 
-@pytest.mark.ci_cases("0")
-@pytest.mark.parametrize("first", range(0, 64, 16))
-def test_interrupted_scripts_end_as_plain_ones(first):
-    faults, counts = check_seeds(range(first, first + 16))
+@pytest.mark.ci_cases("0-8")
+@pytest.mark.parametrize(("first", "end"), [(0, 8), (8, 24), (24, 44), (44, 64)])
+def test_interrupted_scripts_end_as_plain_ones(first, end):
+    faults, counts = check_seeds(range(first, end))
     assert not faults
     assert all(counts[name] for name in ("stopped", "killed", "same size", "resized"))
 

@@ -208,6 +208,7 @@ def test_a_growing_batch_keeps_the_chosen_start_to_a_tenth(tree, dense, steps):
     assert (count_dense_steps(folder), lines(folder)[-1]["step"]) == (dense, steps)
 
 
+@pytest.mark.ci_cases("1-saved", "4-own")
 @pytest.mark.parametrize(("step", "file"), [(1, "saved"), (4, "own"), (0, "saved")])
 def test_a_start_that_ends_early_is_resumed_and_repeated_bitwise(step, file, tmp_path):
     tree = with_batches(*GROWING) | {"checkpoint": {"every_steps": step or 4, "keep": 20}}
@@ -377,6 +378,7 @@ def test_the_start_does_not_depend_on_how_a_script_accumulates(loop, way, keys, 
     assert [share > 0.3 for share in shares] == [True] * steps + [False] * (40 - steps)
 
 
+@pytest.mark.ci_cases("epochs-every pass-1", "batches-no_sync-2")
 @pytest.mark.parametrize(
     ("loop", "way", "stop_at"),
     [("epochs", "every pass", 1), ("batches", "no_sync", 2), ("epochs", "every pass", 4)],

@@ -88,8 +88,11 @@ def write_drawn_file(rng, form, path, shape):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", FORMATS)
-def test_randomly_generated_files_are_read_as_xarray_or_h5py_reads_them(form):
-    for seed in range(30):
+@pytest.mark.parametrize(
+    "seeds", [range(10), pytest.param(range(10, 30), marks=pytest.mark.release)], ids=str
+)
+def test_randomly_generated_files_are_read_as_xarray_or_h5py_reads_them(seeds, form):
+    for seed in seeds:
         rng = np.random.default_rng([FORMATS.index(form), seed])
         shape = tuple(rng.integers(1, 5, rng.integers(0, 3)).tolist())
         suffix = "nc" if form.startswith("NETCDF") else form

@@ -58,7 +58,7 @@ def select_by_coordinate(series, axes):
 
 
 @pytest.mark.slow
-@pytest.mark.ci_cases("0", "25")
+@pytest.mark.ci_cases("0")
 @pytest.mark.parametrize("first_seed", range(0, 300, SEEDS_PER_CASE))
 def test_rearranged_files_give_the_same_samples_by_coordinate(first_seed):
     whole = make_series(24, levels=[1000, 850, 500, 250])

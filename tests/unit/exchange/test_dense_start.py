@@ -194,6 +194,7 @@ def run_on_device(comm, device, config, groups, scales=(1.0,)):
     return results
 
 
+@pytest.mark.ci_cases("owners", "gather", "exclusive", "leaders without NCCL")
 @pytest.mark.parametrize(
     ("keys", "node_of", "groups"),
     [

@@ -61,6 +61,7 @@ def name_every_variable(text: str) -> dict[str, str]:
     return {name: f"the user's {name}" for name in names if name not in parameters_of_fakes}
 
 
+@pytest.mark.cross_product
 @pytest.mark.parametrize("scheduler", SCHEDULERS)
 @pytest.mark.parametrize("kind", ["generated", "template"])
 def test_the_ranks_and_the_next_job_inherit_every_variable(kind, scheduler, fakes, tmp_path):
