@@ -33,6 +33,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
 from hpctrain.custom_loop.resume.instance_finder import InstanceFinder
+from hpctrain.custom_loop.variables import scopes
 from hpctrain.errors import EXIT_STOPPED
 from hpctrain.runs.resume_warnings import read_resume_warnings
 from hpctrain.transport.threads import RankError, run_threads
@@ -418,6 +419,8 @@ def check_seeds(seeds):
 
 
 def main():
+    # As under pytest, checkpoints leave out this module's variables, which record each job.
+    scopes.is_library = lambda module, file: True
     torch.optim.SGD(mlp().parameters())  # imports the rest of torch
     gc.freeze()  # a `break` searches the heap too
     with contextlib.redirect_stderr(io.StringIO()):

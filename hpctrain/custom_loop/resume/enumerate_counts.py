@@ -56,7 +56,8 @@ class EnumerateCounts:
     @never_raises
     def checkpoint_entries(self) -> LoopRecord:
         """Return each loader's batch and the next counts of the `enumerate` objects around it."""
-        stack = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+        # With its own frame, this list would be a cycle that keeps a loop open after its `break`.
+        stack = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
         frames = takewhile(lambda frame: not _name_module(frame).startswith(_FRAMEWORKS), stack)
         modules = {_name_module(f) for f in frames if "enumerate" in f.f_code.co_names}
         modules = {name for name in modules if not name.startswith("hpctrain.")}

@@ -58,7 +58,8 @@ def find_in_variables(kinds: tuple[type, ...]) -> list[tuple[Any, set[str]]]:
 
 def list_variables() -> Iterator[tuple[str, Any]]:
     """Yield the variables of the calling frames, beginning with the outermost one."""
-    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    # With its own frame, this list would be a cycle that keeps a loop open after its `break`.
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
     modules: set[str] = set()
     for frame in reversed(frames):
         module = str(frame.f_globals.get("__name__"))

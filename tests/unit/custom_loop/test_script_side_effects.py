@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from hpctrain.control.stop_request import StopRequestWatcher
 from hpctrain.custom_loop.resume import instance_finder
 from hpctrain.runs.resume_warnings import read_resume_warnings
+from tests.support import stoppable_job
 from tests.support.omitted_state import OMISSIONS, Hidden, once
 from tests.support.prefetchers import Ahead, counted, inner, job
 from tests.support.resuming import Script
@@ -189,3 +190,46 @@ def test_a_multiprocessing_pool_can_still_kill_its_busy_worker():
     with StopRequestWatcher(), FORK.Pool(1, time.sleep, (60,)) as pool:
         (worker,) = pool._pool
     assert worker.exitcode == -signal.SIGKILL
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("saves_variables")
+@pytest.mark.parametrize("stop_at", [None, 2], ids=["first job", "resumed"])
+def test_break_ends_a_wrapped_loop_without_the_garbage_collector(stop_at, tmp_path):
+    """If hpctrain kept the wrapper's frame in a cycle, the loop would outlive its `break`."""
+
+    def progress_bar(items):
+        for item in items:  # noqa: UP028 - `yield from` would close the loop itself
+            yield item
+
+    def request_checkpoint(checkpointer):
+        checkpointer._tasks.wait_for_current_task()
+        checkpointer._overdue = True
+
+    def script(job):
+        scheduler = torch.optim.lr_scheduler.StepLR(job.optimizer, 2)
+        with job.track() as track:
+            manager = track._context.resume_manager
+            for epoch in progress_bar(track.epochs(8)):
+                request_checkpoint(manager._run_manager.checkpointer)
+                job.train()
+                scheduler.step()
+                if epoch == 1:
+                    break
+            after_epochs = manager.position.loops.depth
+            for step in progress_bar(track.steps(8)):
+                request_checkpoint(manager._run_manager.checkpointer)
+                job.loss(torch.ones(2, 4)).backward()
+                job.optimizer.step()
+                if step == 3:
+                    break
+            assert (after_epochs, manager.position.loops.depth) == (0, 0)
+
+    gc.disable()
+    try:
+        if stop_at:
+            assert stoppable_job.launch(script, tmp_path, stop_at) == [None]
+        complete = stoppable_job.launch(script, tmp_path)
+        assert stoppable_job.launch(script, tmp_path) == complete
+    finally:
+        gc.enable()
