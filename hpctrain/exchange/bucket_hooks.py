@@ -26,6 +26,9 @@ class ReadyBuckets:
     With torch's `SyncBatchNorm` on GPUs, all buckets start in `finish`. That layer communicates
     during the backward pass, and two NCCL groups must not have work in flight at the same time.
 
+    Gradients may arrive on any CUDA stream, such as FSDP2's for its reduce-scatters. The stream
+    that is current in `start`, and after `finish`, follows all gradients that have arrived.
+
     Args:
         flat: The model; hooks on its parameters observe the backward pass.
         buckets: The buckets, which together hold every parameter.
@@ -50,7 +53,10 @@ class ReadyBuckets:
         self._has_started = bytearray(len(flat.parameters))
         """For each parameter, 1 once the communication of its gradient has started."""
         has_sync_norm = any(isinstance(layer, nn.SyncBatchNorm) for layer in flat.module.modules())
-        self._overlaps = not (has_sync_norm and flat.device.type == "cuda")
+        self._gpu = flat.device if flat.device.type == "cuda" else None
+        self._overlaps = not (has_sync_norm and self._gpu)
+        self._last_stream: torch.cuda.Stream | None = None
+        """The stream on which this step's latest gradient has arrived."""
         self.armed = False
         """True if the next backward pass is the step's last, and so starts the buckets."""
         self.n_started = 0
@@ -96,6 +102,8 @@ class ReadyBuckets:
         if not was_armed:
             self.arm()  # resets the record of started buckets from the previous step
         self.armed = False
+        self._follow_earlier_gradients()
+        self._last_stream = None
         flat = self._flat
         for position in self._buckets_of:
             parameter = flat.parameters[position]
@@ -121,6 +129,7 @@ class ReadyBuckets:
                 "had started: a layer is used in several reentrant checkpoints. Call "
                 "torch.utils.checkpoint.checkpoint with use_reentrant=False"
             )
+        self._follow_earlier_gradients()
         # The gradient must be where the exchange reads it before its bucket can start.
         self._flat.collect_gradient(parameter)
         if not self.armed or self._has_gradient[position]:
@@ -135,6 +144,14 @@ class ReadyBuckets:
         while ready < len(self.order) and not self._missing[self.order[ready]]:
             ready += 1
         self._start_buckets_until(ready)
+
+    def _follow_earlier_gradients(self) -> None:
+        """Make the current CUDA stream wait for the gradients so far, without blocking the host."""
+        if self._gpu:
+            stream = torch.cuda.current_stream(self._gpu)
+            if self._last_stream not in (None, stream):
+                stream.wait_stream(self._last_stream)
+            self._last_stream = stream
 
     def _start_buckets_until(self, end: int) -> None:
         """Start communicating those of the first `end` buckets in `order` that have not started."""

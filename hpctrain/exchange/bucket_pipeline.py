@@ -5,9 +5,12 @@ from __future__ import annotations
 import math
 import queue
 import time
+from collections import deque
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum, auto
 from threading import Event, Thread
+from typing import NamedTuple
 
 import torch
 
@@ -25,6 +28,20 @@ MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
 _MIN_PAUSE_S = 1e-3
 """The shortest pause between polls during backward, which each poll slows by taking the GIL."""
+
+
+def make_exchange_stream(device: torch.device) -> torch.cuda.Stream | None:
+    """Return a new stream for an exchange on a GPU, and None on a CPU."""
+    # The network waits for the exchange's short kernels, so they go before the backward pass's.
+    return torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else None
+
+
+class _Submitted(NamedTuple):
+    """A task that has not begun, with the event that follows its gradient on a GPU."""
+
+    bucket: int
+    task: BucketTask
+    ready: torch.cuda.Event | None
 
 
 class _Command(Enum):
@@ -64,17 +81,21 @@ class BucketPipeline:
     its own communicator. During backward the pipeline never blocks on a single task, so that a rank
     that is ahead still starts the buckets that other ranks wait for.
 
-    A bucket's GPU work is also a phase. It is queued for all buckets before the host waits for the
-    first, so the host synchronizes once per round of messages for any number of buckets.
+    A bucket's GPU work is also a phase. It is queued for all begun tasks before the host waits for
+    the first, so the host synchronizes once per round of messages for any number of buckets.
 
     The caller's CUDA stream need not be that of the tasks: under Lightning, DDP's hooks run on a
     stream of their own. Events order a task after the GPU work queued before its `start`, and the
     work queued after `finish` after all tasks.
 
+    The host can be a whole backward pass ahead of the GPU. A stream that waited for a later
+    gradient would hold up the earlier tasks' next hops. So while earlier tasks are unfinished, the
+    background thread begins a task only once the GPU has computed its gradient.
+
     Args:
         threaded: Run the tasks in a background thread; otherwise they all run in `finish`.
         device: The device of the gradients.
-        stream: The background thread's CUDA stream, if it is not the default one.
+        stream: The tasks' CUDA stream, from `make_exchange_stream`.
     """
 
     def __init__(
@@ -97,9 +118,11 @@ class BucketPipeline:
         self.task_seconds: dict[int, float] = {}
         """Duration of each task that ran sequentially, by bucket index."""
         self._active: list[_BucketCommunication] = []
-        self._deferred: list[tuple[int, BucketTask]] = []
+        self._held: deque[_Submitted] = deque()
+        """The background thread's tasks that wait for their gradients."""
+        self._deferred: list[_Submitted] = []
         """The tasks that `finish` runs in the caller's thread."""
-        self._queue: queue.SimpleQueue[tuple[int, BucketTask] | _Command] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[_Submitted | _Command] = queue.SimpleQueue()
         self._drained = Event()
         """Set when the background thread has finished all tasks, or has failed."""
         self._drained_on_gpu: torch.cuda.Event | None = None
@@ -111,15 +134,14 @@ class BucketPipeline:
 
     def start(self, index: int, task: BucketTask, *, after_backward: bool = False) -> None:
         """Submit a bucket's task without waiting. With `after_backward`, `finish` follows soon."""
-        if self._on_gpu:
-            task = self._run_after_event(self._record_event(), task)
+        submitted = _Submitted(index, task, self._record_event())
         # After the backward pass, waking an idle thread would only add a delay on a CPU.
         prefers_thread = self._is_thread_busy or self._on_gpu or not after_backward
         if self._thread and not self.sequential and prefers_thread:
             self._is_thread_busy = True
-            self._queue.put((index, task))
+            self._queue.put(submitted)
         else:
-            self._deferred.append((index, task))
+            self._deferred.append(submitted)
 
     def finish(self) -> None:
         """Wait until the communication of all submitted gradient buckets has ended.
@@ -136,9 +158,11 @@ class BucketPipeline:
             self._drained.clear()
             if self._error is not None:
                 raise self._error
-            self._wait_for_event(self._drained_on_gpu)
         else:
-            self._run_deferred_tasks()
+            with self._use_stream():
+                self._run_deferred_tasks()
+                self._drained_on_gpu = self._record_event()
+        self._wait_for_event(self._drained_on_gpu)
 
     def close(self) -> None:
         """Stop the background thread that communicates the gradient buckets. Local."""
@@ -150,23 +174,24 @@ class BucketPipeline:
             self._thread = None
 
     def _run_deferred_tasks(self) -> None:
-        for index, task in self._deferred:
+        for submitted in self._deferred:
             began = time.perf_counter()
-            self._start_task(index, task)
+            self._start_task(submitted)
             if self.sequential:
                 self._wait_for_all_tasks()
-                self.task_seconds[index] = time.perf_counter() - began
+                self.task_seconds[submitted.bucket] = time.perf_counter() - began
         self._deferred.clear()
         self._wait_for_all_tasks()
 
     def _run_thread(self) -> None:
         if self._on_gpu:
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
-        if self._stream is None:
+        with self._use_stream():
             self._thread_loop()
-        else:
-            with torch.cuda.stream(self._stream):
-                self._thread_loop()
+
+    def _use_stream(self) -> AbstractContextManager[object]:
+        # Even for None, `torch.cuda.stream` would open a context on a GPU.
+        return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
     def _thread_loop(self) -> None:
         """Run the background thread, which starts and polls the gradient buckets' communication."""
@@ -187,7 +212,8 @@ class BucketPipeline:
                     self._drained_on_gpu = self._record_event()
                     self._drained.set()
                 elif item is not None:
-                    self._start_task(*item)
+                    self._held.append(item)
+                    self._start_due_tasks()
                 advanced = self._advance_ready_tasks()
                 if advanced or item is not None:
                     last_progress_s = time.perf_counter()
@@ -209,11 +235,22 @@ class BucketPipeline:
         if event is not None:
             torch.cuda.current_stream(self._device).wait_event(event)
 
-    def _run_after_event(self, event: torch.cuda.Event | None, task: BucketTask) -> BucketTask:
-        self._wait_for_event(event)
-        yield from task
+    def _start_due_tasks(self) -> bool:
+        """Begin the held tasks that would delay no earlier one, and return True if there were any.
 
-    def _start_task(self, index: int, task: BucketTask) -> None:
+        Afterward, tasks are held only if others are active.
+        """
+        n_held = len(self._held)
+        while self._held:
+            ready = self._held[0].ready
+            if self._active and ready is not None and not ready.query():
+                break
+            self._start_task(self._held.popleft())
+        return len(self._held) < n_held
+
+    def _start_task(self, submitted: _Submitted) -> None:
+        index, task, ready = submitted
+        self._wait_for_event(ready)
         # The task's first phase runs below and may block, so set the awaited index first.
         self.awaited_bucket_index = self._active[0].index if self._active else index
         self._active.append(_BucketCommunication(index, task))
@@ -236,7 +273,7 @@ class BucketPipeline:
                 phase_limit = min(phase_limit, task.phase)
         if advanced:
             self._drop_finished_tasks()
-        return advanced
+        return self._start_due_tasks() or advanced
 
     def _wait_for_all_tasks(self) -> None:
         """Block until the communication of all started gradient buckets is complete.

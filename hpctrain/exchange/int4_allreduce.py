@@ -39,7 +39,11 @@ from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.compress.int4.levels import CHUNK
 from hpctrain.compress.int4.slices import Slices
 from hpctrain.compress.residual_buffers import ResidualBuffers
-from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
+from hpctrain.exchange.bucket_pipeline import (
+    MIN_THREADED_PARAMS,
+    BucketPipeline,
+    make_exchange_stream,
+)
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
@@ -221,8 +225,6 @@ class QuantizedReducer(QuantizationResidual):
         levels = context.gather_group_levels(shard, across.rank)
         hops = [] if shard is None else plan_hops(across.size, across.rank, levels)
         self._router = HostRouter(across, hops) if hops else None
-        self._bucket_grads = [flat.grads_P[bucket.start : bucket.stop] for bucket in buckets]
-        """The view of the flat gradient that receives each bucket's sum."""
         regions = []
         size = 0
         for bucket in buckets:
@@ -238,10 +240,10 @@ class QuantizedReducer(QuantizationResidual):
         self._mailboxes: dict[tuple[int, int, int], Tensor] = {}
         """The memory for the messages, by bucket, part of the bucket, and bits per element."""
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
-        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
+        device = flat.grads_P.device
+        stream = make_exchange_stream(device)
+        self._pipeline = BucketPipeline(threaded=threaded, device=device, stream=stream)
         self._in_flight = False
-        self._pending_copies: list[tuple[Tensor, Tensor]] = []
-        """Pairs of a bucket's GPU view and its sum on the host, still to be copied back."""
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} bits per element, all-to-all and all-gather"
         if len(hops) > 1:
@@ -257,19 +259,13 @@ class QuantizedReducer(QuantizationResidual):
         if not self._in_flight:
             self._in_flight = True
             self._select_bits_and_buffer()
-        self._pipeline.start(index, self._allreduce_bucket(index, AsyncHostCopy(bucket)))
+        self._pipeline.start(index, self._allreduce_on_host(index, bucket))
 
     def wait_for_all_buckets(self) -> None:
-        """Wait for the all-reduces of all gradient buckets to complete. Collective.
-
-        If the gradients are on a GPU, the sums are copied back to it.
-        """
+        """Wait for the all-reduces of all gradient buckets to complete. Collective."""
         began = time.perf_counter()
         self._pipeline.finish()
         self._in_flight = False
-        for target, sum_N in self._pending_copies:
-            target.copy_(sum_N, non_blocking=True)
-        self._pending_copies.clear()
         self._senders.report_bytes_sent(self._comm.ledger, time.perf_counter() - began)
 
     def all_gather(self, vectors: Sequence[Tensor]) -> None:
@@ -292,19 +288,23 @@ class QuantizedReducer(QuantizationResidual):
         """
         return (0, 0) if shard is None else shard_bounds(n, shard, self._senders.n_shards)
 
-    def _allreduce_bucket(self, index: int, source: AsyncHostCopy) -> Iterator[AsyncOpHandle]:
-        """All-reduce one bucket in quantized form, yielding handles to wait on. Collective."""
-        senders = self._senders
-        shard = self._senders.shard_id
+    def _allreduce_on_host(self, index: int, bucket: Tensor) -> Iterator[AsyncOpHandle]:
+        """All-reduce a bucket of any device in place, yielding handles to wait on. Collective."""
+        source = AsyncHostCopy(bucket)
         divisor = 1
         if self._divisor:
             divisor = yield from self._divisor()
-        on_gpu = self._bucket_grads[index].is_cuda
-        if on_gpu:
+        if bucket.is_cuda:
             yield source
         sum_N = source.wait_and_get_tensor()
-        if on_gpu:
-            self._pending_copies.append((self._bucket_grads[index], sum_N))
+        yield from self._allreduce_bucket(index, sum_N, divisor)
+        if bucket.is_cuda:
+            bucket.copy_(sum_N, non_blocking=True)
+
+    def _allreduce_bucket(self, index: int, sum_N: Tensor, divisor: int) -> Iterator[AsyncOpHandle]:
+        """All-reduce a bucket's gradient on the host in quantized form, in place. Collective."""
+        senders = self._senders
+        shard = self._senders.shard_id
         bounds = [self._shard_range(len(sum_N), owner) for owner in range(senders.n_shards)]
         parts = [sum_N[start:stop] for start, stop in bounds]
         if senders.intra_comm.size > 1:

@@ -40,6 +40,7 @@ from hpctrain.params.dtensor import is_dtensor
 from tests.support.fake_gpu_streams import (
     GPU,
     REGISTERED,
+    TICKS,
     Clock,
     FakeEvent,
     FakeStream,
@@ -52,6 +53,22 @@ from tests.support.fake_gpu_streams import (
 CPU = torch.device("cpu")
 WITHOUT_TENSORS = {type(None), bool, int, float, str, torch.dtype, torch.device, torch.Size}
 """Frequent types of arguments and results. `isinstance(value, Tensor)` is slow to reject them."""
+MODELS = {
+    "simulated": (9, 132),
+    "H100": (9, 132),
+    "H200": (9, 132),
+    "H100 PCIe": (9, 114),
+    "A100": (8, 108),
+}
+"""The major capability and the multiprocessors of some GPUs."""
+
+
+def describe_gpu(name: str) -> SimpleNamespace:
+    """Return what `torch.cuda.get_device_properties` says about one of `MODELS`."""
+    major, count = MODELS[name]
+    return SimpleNamespace(
+        uuid="GPU-fake", name=name, major=major, minor=0, multi_processor_count=count
+    )
 
 
 class OnGpu(torch.Tensor):
@@ -110,9 +127,14 @@ class FakeGpu:
         return self._waits_here[0]
 
     @property
+    def last_wait_here(self) -> int:
+        """The tick of the last of these synchronizations."""
+        return self._waits_here[1]
+
+    @property
     def _waits_here(self) -> list[int]:
         if not hasattr(self._local, "waits"):
-            self._local.waits = [0]
+            self._local.waits = [0, 0]
         return self._local.waits
 
     def start_thread(self, host: Host, *, elsewhere: bool) -> None:
@@ -224,6 +246,7 @@ class FakeGpu:
             advance(self.host.clock, clock)
         self.waits += 1
         self._waits_here[0] += 1
+        self._waits_here[1] = next(TICKS)
         if (remaining_s := self._free_at - time.perf_counter()) > 0:
             time.sleep(remaining_s)
 
@@ -533,7 +556,7 @@ def one_gpu(monkeypatch: pytest.MonkeyPatch, *, interprets: bool = False) -> Ite
 
     stubs = {
         "device_count": lambda: 1,
-        "get_device_properties": lambda _: SimpleNamespace(uuid="GPU-fake"),
+        "get_device_properties": lambda _: describe_gpu("simulated"),
         "get_device_name": lambda _: "simulated",
         "get_device_capability": lambda _: (9, 0),
         "current_device": gpu.current_device,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from itertools import repeat
+from itertools import count, repeat
 from typing import TYPE_CHECKING
 
 import torch
@@ -27,6 +27,8 @@ Clock = dict["FakeStream", int]
 GPU = torch.device("cuda", 0)
 REGISTERED: dict[int, int] = {}
 """The size of each range that `cudaHostRegister` has pinned, by its address."""
+TICKS = count(1)
+"""Orders the records of events and the waits of all threads."""
 _LOCK = threading.RLock()
 
 
@@ -146,13 +148,13 @@ class FakeEvent:
 
     def __init__(self, gpu: FakeGpu) -> None:
         self._gpu = gpu
-        self._waits = 0
+        self._tick = 0
         self._at = 0.0
         self.clock: Clock = {}
 
     def record(self, stream: FakeStream | None = None) -> None:
         self.clock = dict((stream or self._gpu.current_stream()).clock)
-        self._waits = self._gpu.waits_here
+        self._tick = next(TICKS)
         self._at = self._gpu.free_at
 
     def wait(self, stream: FakeStream | None = None) -> None:
@@ -164,7 +166,7 @@ class FakeEvent:
     def query(self) -> bool:
         """Return whether this thread has waited for the GPU since `record`."""
         self._gpu.touch()
-        if is_complete := self._gpu.waits_here > self._waits:
+        if is_complete := self._gpu.last_wait_here > self._tick:
             advance(self._gpu.host.clock, self.clock)
         return is_complete
 

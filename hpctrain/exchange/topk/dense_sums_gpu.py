@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from hpctrain.exchange.bucket_pipeline import make_exchange_stream
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.state import shard_bounds
@@ -69,8 +70,8 @@ class GpuDenseSums:
         self._n_shards = min(map(len, nodes), default=1)
         grads_P = context.flat.grads_P
         self._device = grads_P.device
-        self.stream = torch.cuda.Stream(self._device) if grads_P.is_cuda else None
-        """The stream on which the exchange runs beside the backward pass."""
+        self._stream = make_exchange_stream(self._device)
+        """Carries the sums that the hooks launch, so that no sparse bucket queues behind them."""
         # Run each collective once to open its connections. This is not counted as traffic.
         self._counts_bytes = False
         for size in sorted({bucket.stop - bucket.start for bucket in buckets}):
@@ -82,12 +83,12 @@ class GpuDenseSums:
 
     @contextmanager
     def use_side_stream(self) -> Iterator[None]:
-        """Run a `with` block on `stream`, after the work queued on the current stream. Local."""
-        if self.stream is None:
+        """Run a `with` block on a side stream, after the current stream's work. Local."""
+        if self._stream is None:
             yield
             return
-        self.stream.wait_stream(torch.cuda.current_stream(self._device))
-        with torch.cuda.stream(self.stream):
+        self._stream.wait_stream(torch.cuda.current_stream(self._device))
+        with torch.cuda.stream(self._stream):
             yield
 
     def start_sum_in_node(self, bucket: int) -> None:

@@ -22,7 +22,12 @@ from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
-from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline, BucketTask
+from hpctrain.exchange.bucket_pipeline import (
+    MIN_THREADED_PARAMS,
+    BucketPipeline,
+    BucketTask,
+    make_exchange_stream,
+)
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
@@ -169,7 +174,7 @@ class TopkExchange(Exchange):
         self._pipeline = BucketPipeline(
             threaded=is_large and context.comm.any_thread,
             device=flat.grads_P.device,
-            stream=self._gpu_sums.stream if self._gpu_sums else None,
+            stream=make_exchange_stream(flat.grads_P.device),
         )
         # Horovod needs the index order. A node of one rank has no Horovod, but must follow it too.
         any_order = (

@@ -154,6 +154,9 @@ def test_topk_orders_its_stream_after_the_gradients_and_before_the_update(thread
 
         wait_event = record = set.update
 
+        def query(self):
+            return True
+
     default = Work()
     state = threading.local()
     monkeypatch.setattr(torch.cuda, "current_stream", lambda _: getattr(state, "stream", default))

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from contextlib import closing, nullcontext
+from types import SimpleNamespace
 
 import pytest
 import torch
 
-from hpctrain.exchange.bucket_pipeline import BucketPipeline
+from hpctrain.exchange.bucket_pipeline import BucketPipeline, make_exchange_stream
 from hpctrain.transport import nccl_reducer
+from hpctrain.transport.pinned_memory import download
 from hpctrain.transport.threads import run_threads
-from tests.support.fake_gpu import GPU, one_gpu
+from tests.support.fake_gpu import GPU, FakeEvent, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 
 
@@ -100,3 +102,48 @@ def test_the_pipelines_thread_follows_the_stream_of_the_hooks(has_events, monkey
         pipeline.start(0, double(gradient))
         pipeline.finish()
         assert gradient.tolist() == [2, 2]
+
+
+def test_a_later_hop_does_not_queue_behind_a_later_gradient(gpu, monkeypatch):
+    """The host has queued the whole backward pass, and the GPU does only what the host awaits."""
+
+    def is_done(event):
+        return all(gpu.host.clock.get(stream, 0) >= time for stream, time in event.clock.items())
+
+    def send_twice(gradient):
+        for _ in range(2):
+            awaited.append(gpu.stream.clock[backward] - before)
+            yield from download(gradient * 2)
+
+    monkeypatch.setattr(FakeEvent, "query", is_done)
+    backward = gpu.stream
+    before = backward.clock[backward]
+    awaited = []
+    stream = make_exchange_stream(GPU)
+    with closing(BucketPipeline(threaded=True, device=GPU, stream=stream)) as pipeline:
+        for bucket in range(3):
+            pipeline.start(bucket, send_twice(torch.ones(2, device=GPU)))
+        pipeline.finish()
+    assert awaited == [1, 1, 2, 2, 3, 3]
+
+
+def test_a_task_whose_gradient_is_there_begins_beside_an_unfinished_one():
+    def wait_for_the_second():
+        yield SimpleNamespace(test=lambda: "second" in order)
+        order.append("first")
+
+    def second():
+        order.append("second")
+        yield from ()
+
+    def first():
+        yield from download(torch.ones(2, device=GPU))  # after this wait, all events have passed
+        yield from wait_for_the_second()
+
+    order = []
+    stream = make_exchange_stream(GPU)
+    with closing(BucketPipeline(threaded=True, device=GPU, stream=stream)) as pipeline:
+        pipeline.start(0, first())
+        pipeline.start(1, second())
+        pipeline.finish()
+    assert order == ["second", "first"]
