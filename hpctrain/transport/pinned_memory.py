@@ -6,12 +6,14 @@ import math
 import mmap
 import os
 import weakref
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 
 import numpy as np
 import torch
 from torch import Tensor
+
+from hpctrain.errors import warn_user
 
 _MIN_EXACT_BYTES = 1 << 18
 _PORTABLE = 1
@@ -33,14 +35,37 @@ def lasting_host_buffer(shape: Sequence[int], dtype: torch.dtype, device: torch.
         return empty_host_buffer(shape, dtype, device)
     pages = mmap.mmap(-1, nbytes)  # Registered ranges must not share a page.
     memory = np.frombuffer(pages, np.uint8)
-    address = memory.ctypes.data
-    with torch.cuda.device(device):
-        torch.cuda.check_error(torch.cuda.cudart().cudaHostRegister(address, nbytes, _PORTABLE))
-    weakref.finalize(memory, _unpin, pages, address, device, os.getpid()).atexit = False
+    _pin(memory, pages, memory, device)
     return torch.from_numpy(memory).view(dtype).view(tuple(shape))
 
 
-def _unpin(pages: mmap.mmap, address: int, device: torch.device, owner_pid: int) -> None:
+def pin_in_place(memory: np.ndarray, owner: object, device: torch.device) -> Callable[[], object]:
+    """Pin bytes that share no page with others, until the result is called or `owner` is freed.
+
+    A system may refuse, as it does for a file on a disk. Copies then work, but are slower.
+    """
+    try:
+        return _pin(memory, memory, owner, device)
+    except RuntimeError as error:
+        with suppress(RuntimeError):  # CUDA reports the error once more, at the next launch
+            torch.ones(1, device=device)
+        warn_user(f"warning: copies to the GPU are slower, because pinning failed ({error})")
+        return lambda: None
+
+
+def _pin(
+    memory: np.ndarray, pages: object, owner: object, device: torch.device
+) -> Callable[[], object]:
+    address = memory.ctypes.data
+    with torch.cuda.device(device):
+        status = torch.cuda.cudart().cudaHostRegister(address, memory.nbytes, _PORTABLE)
+        torch.cuda.check_error(status)
+    unpin = weakref.finalize(owner, _unpin, pages, address, device, os.getpid())
+    unpin.atexit = False
+    return unpin
+
+
+def _unpin(pages: object, address: int, device: torch.device, owner_pid: int) -> None:
     """Unregister `pages` once their copies are done. The argument keeps them mapped until then."""
     if os.getpid() == owner_pid:  # A forked data worker cannot call CUDA.
         with suppress(RuntimeError), torch.cuda.device(device):  # The step reports a failed GPU.

@@ -26,7 +26,7 @@ from hpctrain.compress.topk.select_rows import SparseRows, find_topk_indices, se
 from hpctrain.compress.topk.selection_weights import SelectionWeights
 from hpctrain.compress.topk.sparse_codec import SparseEncoding
 from hpctrain.compress.topk.sparse_vector import SparseVector
-from hpctrain.transport.pinned_memory import empty_host_buffer, upload
+from hpctrain.transport.pinned_memory import upload
 
 
 class Accumulator(NamedTuple):
@@ -139,7 +139,7 @@ class TopkKernels:
 
         Args:
             vector_N: The bucket's weights or gradient.
-            shards: The messages of its consecutive shards.
+            shards: The messages of its consecutive shards. A GPU reads pinned ones after the call.
             subtracts: False to overwrite the vector.
 
         Returns:
@@ -151,10 +151,7 @@ class TopkKernels:
             shards, lambda shard: (shard[1].partition.n, shard[1].capacity)
         ):
             messages, forms = zip(*neighbors, strict=True)
-            shape = len(messages), *messages[0].shape
-            pinned_SRB = empty_host_buffer(shape, torch.uint8, vector_N.device)
-            np.stack(messages, out=pinned_SRB.numpy())
-            messages_SRB = pinned_SRB.to(vector_N.device, non_blocking=True)
+            messages_SRB = torch.from_numpy(_stack(messages)).to(vector_N.device, non_blocking=True)
             stop = start + len(forms) * forms[0].partition.n
             self._write_equal_shards(vector_N[start:stop], messages_SRB, forms[0], subtracts)
             start = stop
@@ -177,6 +174,17 @@ class TopkKernels:
             _add_entries(vector_N, indices_SLK, -values_SLK)
         else:
             _add_entries(vector_N.zero_(), indices_SLK, values_SLK)
+
+
+def _stack(messages: Sequence[np.ndarray]) -> np.ndarray:
+    """Return equal (R, B) arrays as (S, R, B), without a copy if each follows the one before."""
+    first_RB = messages[0]
+    start = first_RB.ctypes.data
+    for number, rows_RB in enumerate(messages):
+        if not rows_RB.flags.c_contiguous or rows_RB.ctypes.data != start + number * rows_RB.nbytes:
+            return np.stack(messages)
+    shape = len(messages), *first_RB.shape
+    return np.lib.stride_tricks.as_strided(first_RB, shape, (first_RB.nbytes, *first_RB.strides))
 
 
 def _to_indices(positions_LC: Tensor, parts: Sequence[int], form: MessageFormat) -> Tensor:

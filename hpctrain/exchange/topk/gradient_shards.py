@@ -8,6 +8,10 @@ Each rank's part of that memory holds:
 
 An inbox is the buffer that receives a shard's messages. The residuals are in shared memory only if
 the other ranks read them, for `TopkExchange.shift_parameters`.
+
+On GPUs, the first rank holds all inboxes, and a bucket's messages lie one after the other. That
+memory is pinned, so each GPU fetches a bucket with one copy, which the host does not wait for. No
+rank overwrites it too early: its next messages depend on the next gradients of all the node's GPUs.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from torch import Tensor
 from hpctrain.compress.residual_buffers import allocate_zeros
 from hpctrain.compress.topk.adam_second_moment import AdamHyperparams, AdamSecondMoment
 from hpctrain.compress.topk.error_feedback import ErrorFeedback
-from hpctrain.compress.topk.kernels import TopkKernels
+from hpctrain.compress.topk.kernels import Received, TopkKernels
 from hpctrain.compress.topk.message_format import MessageFormat
 from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.compress.topk.selection_weights import SelectionWeights
@@ -41,6 +45,7 @@ from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
+from hpctrain.transport.pinned_memory import lasting_host_buffer, pin_in_place
 from hpctrain.transport.routes import Route
 
 if TYPE_CHECKING:
@@ -77,17 +82,25 @@ _STATS_COLUMNS = _OVERFLOW_COLUMN + 1
 
 
 class NodeSharedMemory:
-    """Shared memory with one byte slice per rank of a node; plain memory for a single rank."""
+    """Shared memory with one byte slice per rank of a node; plain memory for a single rank.
 
-    def __init__(self, comm: Communicator, nbytes: int) -> None:
+    With a `gpu`, the first slice is pinned.
+    """
+
+    def __init__(self, comm: Communicator, nbytes: int, gpu: torch.device | None) -> None:
         self._window: SharedMemoryWindow | None = None
-        if comm.size == 1:
-            self.slices = [np.zeros(nbytes, np.uint8)]
-        else:
+        self._unpin: Callable[[], object] = lambda: None
+        if comm.size > 1:
             self._window = comm.window(nbytes)
             self.slices = list(self._window.slices)
             self.slices[comm.rank][:] = 0
             self.fence()
+            if gpu:
+                self._unpin = pin_in_place(self.slices[0], self, gpu)
+        elif gpu:
+            self.slices = [lasting_host_buffer([nbytes], torch.uint8, gpu).zero_().numpy()]
+        else:
+            self.slices = [np.zeros(nbytes, np.uint8)]
 
     def fence(self) -> None:
         """Barrier after which all ranks of the sender see each other's writes. Collective."""
@@ -96,6 +109,7 @@ class NodeSharedMemory:
 
     def close(self) -> None:
         """Free the shared memory; its slices must not be used afterwards. Collective."""
+        self._unpin()
         self.slices = []
         if self._window:
             self._window.close()
@@ -115,7 +129,7 @@ class ShardLayout:
     """Maximum number of elements that a sender sends per step; 0 if the shard is always dense."""
     inbox: slice
     """Byte range, in the shared memory of the shard's rank, for received messages or for the sum of
-    an always dense shard on CPUs.
+    an always dense shard on CPUs. On GPUs, it lies in the first rank's memory.
     """
     residual: slice
     """Byte range in the same memory for the residual; empty if no other rank reads it."""
@@ -143,22 +157,16 @@ class GradientShard:
     layout: ShardLayout
     shard_id: int
     """The index, within each sender, of the rank that works on this shard."""
-    inbox: np.ndarray
-    """The bytes of `layout.inbox`."""
-    sum_N: np.ndarray
-    """The host buffer for the result of a dense all-reduce. On CPUs it is the inbox if the shard is
-    always dense, and otherwise the gradient of the shard's rank.
-    """
+    sum_N: Tensor
+    """Receives a dense all-reduce. It is `device_sum_N`, or an always dense CPU shard's inbox."""
     device_sum_N: Tensor
-    """The gradient that the shard's rank reads. A quantized sum, or one over NCCL, replaces it."""
+    """The gradient that the shard's rank reads. A quantized sum replaces it."""
     k: int = 0
     """Number of elements that each sender sends in this step, unless the step is dense."""
     weights: SelectionWeights | None = None
     """The factors on the values in a message."""
     formats: tuple[MessageFormat, MessageFormat] = field(init=False)
     """The result of `SparseCollective.make_formats` for that k."""
-    results_RB: np.ndarray = field(init=False)
-    """The part of the inbox that holds a sparse step's last messages."""
 
 
 class OwnShard(NamedTuple):
@@ -264,7 +272,12 @@ class GradientShards:
         layouts_by_bucket = self._plan_layouts(buckets, _align_to_cache_line(stats_stop))
         all_layouts = list(chain.from_iterable(layouts_by_bucket))
         shards_stop = max((layout.residual.stop for layout in all_layouts), default=0)
-        self.memory = NodeSharedMemory(senders.intra_comm, max(shards_stop, stats_stop))
+        self.selects = any(layout.max_k for layout in all_layouts)
+        """False if every step is dense, as on a single node."""
+        has_inboxes = self._shares_vectors or senders.intra_comm.rank == 0
+        nbytes = max(shards_stop if has_inboxes else 0, stats_stop)
+        gpu = self._flat.device if self.selects and self._flat.device.type == "cuda" else None
+        self.memory = NodeSharedMemory(senders.intra_comm, nbytes, gpu)
         self._stats = [
             part[stats_start:stats_stop].view(np.float64).reshape(-1, _STATS_COLUMNS)
             for part in self.memory.slices[: senders.n_shards]
@@ -274,8 +287,6 @@ class GradientShards:
         if self._shares_vectors:
             # Backward then writes straight into the memory that the node's other ranks read.
             self._flat.place_gradients(self._gradient_of(senders.intra_comm.rank), is_zero=True)
-        self.selects = any(layout.max_k for layout in all_layouts)
-        """False if every step is dense, as on a single node."""
         self.by_bucket: list[list[GradientShard]] = []
         """All shards of each bucket, since every rank applies the results of every shard."""
         for layouts in layouts_by_bucket:
@@ -299,8 +310,22 @@ class GradientShards:
         collective = self.collective
         shard.k = k
         shard.formats = collective.make_formats(shard.layout.numel, k, self._coding, shard.weights)
-        shape = collective.n_parts * collective.n_summands, shard.formats[1].nbytes
-        shard.results_RB = shard.inbox[: math.prod(shape)].reshape(shape)
+
+    def find_results(self, bucket: int) -> dict[int, Received]:
+        """Return the memory of a sparse bucket's last messages, with their format, by shard."""
+        n_rows = self.collective.n_parts * self.collective.n_summands
+        shards = self.by_bucket[bucket]
+        free = self.memory.slices[0][shards[0].layout.inbox.start :]
+        results = {}
+        for shard in shards:
+            if self._shares_vectors:
+                free = self.memory.slices[shard.shard_id][shard.layout.inbox]
+            if shard.k:
+                form = shard.formats[1]
+                nbytes = n_rows * form.nbytes
+                results[shard.shard_id] = free[:nbytes].reshape(n_rows, -1), form
+                free = free[nbytes:]
+        return results
 
     def read_shared_residuals(self) -> Iterator[tuple[slice, Tensor]]:
         """Yield the node's live residuals in shared memory, with their slices of the model.
@@ -440,11 +465,12 @@ class GradientShards:
             for shard_id in range(n_shards):
                 first, last = shard_bounds(bucket.stop - bucket.start, shard_id, n_shards)
                 max_k = 0 if is_dense else config.count(last - first, max(densities))
-                # Each shard lies in the memory of another rank, so all can have the same offset.
                 inbox, residual = self._place_shard(last - first, max_k, offset)
                 start = bucket.start + first
                 stop = bucket.start + last
                 shards.append(ShardLayout(start, stop, max_k, inbox, residual))
+                if not self._shares_vectors:  # otherwise each lies in the memory of another rank
+                    offset = residual.stop
             layouts.append(shards)
             offset = _align_to_cache_line(max(shard.residual.stop for shard in shards))
         return layouts
@@ -474,16 +500,10 @@ class GradientShards:
 
     def _build_shard(self, layout: ShardLayout, shard_id: int) -> GradientShard:
         """Create a shard. Another rank's shard gets only the buffers for reading its results."""
-        inbox = self.memory.slices[shard_id][layout.inbox]
-        gradient_N = self._gradient_of(shard_id)[layout.start : layout.stop]
-        if not self._shares_vectors:
-            # `np.empty` uses no physical memory until an all-reduce on the host writes to it.
-            sum_N = np.empty(layout.numel if shard_id == self.senders.shard_id else 0, np.float32)
-        elif layout.max_k:  # the inbox is sized for sparse messages
-            sum_N = gradient_N.numpy()
-        else:
-            sum_N = inbox.view(np.float32)
-        return GradientShard(layout, shard_id, inbox, sum_N, gradient_N)
+        sum_N = gradient_N = self._gradient_of(shard_id)[layout.start : layout.stop]
+        if self._shares_vectors and not layout.max_k:  # other inboxes are sized for messages
+            sum_N = self._shared_floats(shard_id, layout.inbox)
+        return GradientShard(layout, shard_id, sum_N, gradient_N)
 
     def _build_own_shard(self, shard: GradientShard) -> OwnShard:
         """Create the residuals and the optimizer state of one of this rank's shards."""
@@ -495,9 +515,7 @@ class GradientShards:
         if self._shares_vectors and self.config.dense_backend != "horovod":
             peers = [r for r in range(self.senders.intra_comm.size) if r != shard.shard_id]
             peer_grads = [self._gradient_of(rank)[region] for rank in peers]
-        dense_N = None
-        if not layout.max_k:
-            dense_N = torch.from_numpy(shard.sum_N) if self._shares_vectors else gradient_N
+        dense_N = None if layout.max_k else shard.sum_N
         residual_N = None
         if layout.residual.stop > layout.residual.start:
             residual_N = self._shared_floats(shard.shard_id, layout.residual)

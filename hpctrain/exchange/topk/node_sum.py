@@ -22,7 +22,7 @@ from hpctrain.params.flat import FlatModel
 from hpctrain.transport.bundled_transfers import BundlingCommunicator, DenseRoute, portable_sum
 from hpctrain.transport.communicator import AsyncOpHandle, BucketwiseReducer, DenseReducer
 from hpctrain.transport.dense_reducer import horovod_step_metrics
-from hpctrain.transport.pinned_memory import AsyncHostCopy, download, upload
+from hpctrain.transport.pinned_memory import AsyncHostCopy
 
 _BFLOAT16_LIMIT_BITS = 0x7F00
 """The bits of 2^127, above which lie inf and NaN. Two smaller magnitudes have a finite sum."""
@@ -82,21 +82,24 @@ class NodeSum:
         if own is None:
             return True
         is_finite = self._accumulate(own)
-        total_N = yield from download(own.feedback.acc_N)
+        copy = AsyncHostCopy(own.feedback.acc_N)
+        if own.feedback.acc_N.is_cuda:
+            yield copy
+        total_N = copy.wait_and_get_tensor()
         comm = self._shards.senders.phase_comms[-1]
         if comm.size > 1 and route:
-            yield from route.allreduce(torch.from_numpy(total_N))
+            yield from route.allreduce(total_N)
         elif comm.size > 1:
-            comm.allreduce(total_N)
-        own.shard.sum_N[:] = total_N  # NumPy skips this copy if the sum is there already
-        return (is_finite and comm.size == 1) or bool(np.isfinite(total_N).all())
+            comm.allreduce(total_N.numpy())
+        is_finite = (is_finite and comm.size == 1) or bool(np.isfinite(total_N.numpy()).all())
+        # Torch skips this copy if the sum is there already.
+        own.shard.sum_N.copy_(total_N, non_blocking=True)
+        return is_finite
 
     def collect_sums(self, bucket: int, mode: BucketMode) -> Iterator[tuple[slice, Tensor]]:
         """Yield the pieces of a bucket's dense or quantized sum, with their places in the model."""
         for shard in self._shards.by_bucket[bucket]:
-            sum_N = shard.device_sum_N
-            if mode == "dense":
-                sum_N = upload(shard.sum_N, self._flat.device)
+            sum_N = shard.sum_N if mode == "dense" else shard.device_sum_N
             yield slice(shard.layout.start, shard.layout.stop), sum_N
 
     def sum_factors(self, factors_F: Tensor, route: DenseRoute) -> BucketTask:

@@ -139,7 +139,8 @@ class TopkStep:
             results_RB, xi_squares = yield from measure_xi(rounds, current, shards.senders)
         else:
             results_RB = yield from rounds
-        own.shard.results_RB[:] = results_RB
+        inbox_RB, _ = shards.find_results(bucket)[own.shard.shard_id]
+        inbox_RB[:] = results_RB
         headers = sum_headers(shards.collective.pick_one_of_each_sender(results_RB))
         return ShardOutcome(current.finite, *headers, *xi_squares)
 

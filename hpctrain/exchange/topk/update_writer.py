@@ -71,8 +71,8 @@ class UpdateWriter:
         return seconds
 
     def _write_sparse(self, bucket: GradientBucket, vector_N: Tensor) -> None:
-        shards = [shard for shard in self._shards.by_bucket[bucket.index] if shard.k]
-        received = [(shard.results_RB, shard.formats[1]) for shard in shards]
+        shards = self._shards.by_bucket[bucket.index]
+        received = list(self._shards.find_results(bucket.index).values())
         total = self._shards.kernels.write_sum(vector_N, received, subtracts=self._subtracts)
         if total is not None:
             self._gradients.put_entries(bucket, total, sum(shard.k for shard in shards) / total.n)
