@@ -42,6 +42,14 @@ def _find_kernel(name: str) -> Any:
     return getattr(importlib.import_module(f"hpctrain.compress.{module}"), function)
 
 
+def _describe_cause(error: BaseException) -> str:
+    """Name an error's first cause. Triton wraps it in an excerpt of each calling kernel."""
+    while error.__cause__:
+        error = error.__cause__
+    last_line = str(error).strip().rpartition("\n")[2]
+    return f"{type(error).__name__}: {last_line}"
+
+
 def find_kernel_failure(comm: Communicator, compare: Callable[[], str]) -> str:
     """Check fused kernels on all ranks, and warn and say why if any rank fails. Collective.
 
@@ -55,8 +63,7 @@ def find_kernel_failure(comm: Communicator, compare: Callable[[], str]) -> str:
     try:
         problem = compare()
     except Exception as error:  # a missing or broken compiler may raise any type
-        last_line = str(error).strip().rpartition("\n")[2]
-        problem = f"{type(error).__name__}: {last_line}"
+        problem = _describe_cause(error)
     problems = comm.allgather_json(problem)
     failed = [rank for rank, text in enumerate(problems) if text]
     if not failed:

@@ -21,6 +21,7 @@ from hpctrain.compress.topk.kernels import TopkKernels
 from hpctrain.compress.topk.matrices import Arrivals, Matrices, Overdue
 from hpctrain.exchange import Auto
 from hpctrain.optimizer import Sgd
+from hpctrain.transport.threads import run_threads
 from tests.conftest import ROOT
 from tests.support import device_training
 from tests.support.fake_gpu import one_gpu
@@ -84,6 +85,8 @@ def test_the_kernels_compile_without_atomics_on_floats(target, tmp_path, monkeyp
         assert compiled.kernel.startswith(b"\x7fELF")
         assert compiled.metadata.shared <= SMALLEST_SHARED_MEMORY
         assert not re.search(r"atomic_rmw.*f32", compiled.asm["ttir"])
+        if name.endswith("add_overdue"):  # unlike GPUs must give their replicas equal moments
+            assert "divf" not in compiled.asm["ttir"].replace("precise_divf", "")
 
 
 @pytest.mark.frameworks("triton")
@@ -155,6 +158,49 @@ def test_the_check_names_an_operation_with_one_wrong_value(name):
 
     setattr(kernels, name, wrong)
     assert f"of {name} differs" in check.compare_with_reference(kernels, CPU)
+
+
+def test_the_check_gives_each_row_several_programs(monkeypatch):
+    """With one program, a kernel never joins the results of several, as it must for a model."""
+    grids = []
+    monkeypatch.setattr(triton_launch, "launch", lambda n, grid, *_, **__: grids.append((n, grid)))
+    monkeypatch.setattr(check, "_run_matrix_passes", lambda *_: ())
+    for name, _, _ in check._run_on_sample(TritonKernels(CPU, 8), CPU):
+        if name == "write_sum":
+            launched = grids.copy()
+    single = {name for name, grid in launched if grid[0] == 1}
+    assert single == {"topk.fused.select.estimate_bound"}  # it reads only a sample
+    assert len(dict(launched)) == 9
+
+
+def test_the_check_notices_kernels_that_hide_nan():
+    kernels = TopkKernels()
+    move_largest = kernels.move_largest
+
+    def hiding(source, *arguments):
+        source.acc_N.nan_to_num_()
+        return move_largest(source, *arguments)
+
+    kernels.move_largest = hiding
+    assert "of move_largest with NaN differs" in check.compare_with_reference(kernels, CPU)
+
+
+def test_no_kernel_takes_the_type_of_a_pointer_from_a_variable():
+    """The Triton of torch 2.4 and 2.5 cannot compile that."""
+    sources = [path.read_text() for path in (ROOT / "hpctrain/compress").rglob("*.py")]
+    types = re.findall(r"tl\.pointer_type\((.*?)\)", "".join(sources))
+    assert types
+    assert all(re.fullmatch(r"tl\.\w+", name) for name in types), types
+
+
+def test_a_failed_compilation_is_reported_with_its_first_cause():
+    def compile_kernel():
+        raise RuntimeError("at 3:11:\n    _load(source)\n    ^") from TypeError("not a dtype")
+
+    (failure,) = run_threads(
+        1, lambda comm: triton_launch.find_kernel_failure(comm, compile_kernel)
+    )
+    assert "(TypeError: not a dtype)" in failure
 
 
 def test_the_check_does_not_take_nan_for_a_small_difference():

@@ -1,4 +1,4 @@
-"""Compares top-k's fused kernels with the reference on a small input, at the start of each job.
+"""Compares top-k's fused kernels with the reference on fixed inputs, at the start of each job.
 
 Selections and messages must be equal. Sums of floats may differ by their rounding.
 """
@@ -19,7 +19,7 @@ from hpctrain.compress.topk.matrix_kernels import MatrixKernels
 from hpctrain.compress.topk.message_format import MessageFormat
 from hpctrain.compress.topk.partition import BlockCyclicPartition
 from hpctrain.compress.topk.selection_weights import SelectionWeights
-from hpctrain.compress.topk.sparse_codec import SparseEncoding
+from hpctrain.compress.topk.sparse_codec import FINITE_WORD, SparseEncoding
 from hpctrain.state import StridedRange
 
 _Shapes = dict[int, tuple[int, int, int]]
@@ -27,6 +27,9 @@ _SHAPES = {0: (0, 261, 37), 1: (261 * 37, 19, 133)}
 _ALIGNED_SHAPES = {0: (0, 261, 36), 1: (261 * 36, 19, 132)}
 """The starts and shapes of two matrices, each of which ends inside a second panel."""
 _N = 261 * 37 + 19 * 133
+_LARGE_SHAPES = {0: (0, 1001, 131), 1: (1001 * 131, 19, 133)}
+_LARGE_N = 1001 * 131 + 19 * 133
+"""Half of it exceeds a block of "block16", the longest run that one program of a kernel visits."""
 _EXACT = 0.0
 _FLOAT32 = 1e-5
 _TF32 = 1e-2
@@ -46,8 +49,10 @@ def compare_with_reference(fused: TopkKernels, device: torch.device) -> str:
         expected = _run_on_sample(TopkKernels(), device)
         for (name, values, tolerance), (_, wanted, _) in zip(actual, expected, strict=True):
             wanted = wanted.double()
-            if not (values - wanted).abs().max() <= tolerance * wanted.abs().max():
-                return f"the result of {name} differs from that of the torch code"
+            is_close = (values - wanted).abs() <= tolerance * wanted.abs().max()
+            if not is_close.all():
+                places = f"{int((~is_close).sum()):,} of {wanted.numel():,} places"
+                return f"the result of {name} differs from that of the torch code in {places}"
     return ""
 
 
@@ -56,16 +61,24 @@ def _run_on_sample(kernels: TopkKernels, device: torch.device) -> _Results:
     vectors = torch.from_numpy(random.standard_normal((5, _N), np.float32)).to(device)
     for shapes in (_SHAPES, _ALIGNED_SHAPES):
         yield from _run_matrix_passes(kernels.matrices, vectors.clone(), shapes)
-    matrices = Matrices(_SHAPES)
+    vectors = torch.from_numpy(random.standard_normal((5, _LARGE_N), np.float32)).to(device)
+    matrices = Matrices(_LARGE_SHAPES)
     lines_F = torch.from_numpy(np.float32(2.0 ** random.integers(-2, 3, matrices.n_lines)))
-    weights = SelectionWeights(
-        lines_F.to(device), matrices.table_4M, StridedRange.contiguous(0, _N)
-    )
-    partition = BlockCyclicPartition(_N, 3)
-    compact = MessageFormat(partition, 210, SparseEncoding("elias_fano", "log4"), weights)
+    span = StridedRange.contiguous(0, _LARGE_N)
+    weights = SelectionWeights(lines_F.to(device), matrices.table_4M, span)
+    # So many elements fill several segments of a bitmap.
+    thirds = BlockCyclicPartition(_LARGE_N, 3)
+    compact = MessageFormat(thirds, 1010, SparseEncoding("elias_fano", "log4"), weights)
     yield from _run_hops(kernels, vectors.clone(), weights, compact)
-    plain = MessageFormat(partition, 210, SparseEncoding("block16", "float16"))
+    halves = BlockCyclicPartition(_LARGE_N, 2)
+    plain = MessageFormat(halves, 1510, SparseEncoding("block16", "float16"))
     yield from _run_hops(kernels, vectors, None, plain)
+
+    broken_N = vectors.new_ones(8)
+    broken_N[5:6].fill_(torch.nan)
+    whole = MessageFormat(BlockCyclicPartition(8, 1), 2, plain.coding)
+    messages_LB = kernels.move_largest(Accumulator(broken_N), 2, None, whole)
+    yield "move_largest with NaN", messages_LB.view(torch.int32)[:, FINITE_WORD], _EXACT
 
 
 def _run_hops(
@@ -91,17 +104,18 @@ def _run_hops(
         second_moment=None,
     )
     messages_LB = kernels.move_largest(
-        Accumulator(acc_N, terms, next_velocity_N), 620, weights, form
+        Accumulator(acc_N, terms, next_velocity_N), 2990, weights, form
     )
     for result in (messages_LB, acc_N, next_velocity_N):
         yield "move_largest", result, _EXACT
 
     on_host_LB = messages_LB.cpu().numpy()
-    earlier_LN = form.partition.to_rows(residual_N, [0, 2])
-    held = HeldParts(torch.empty_like(earlier_LN), [0, 2])
-    kernels.add_messages(held, earlier_LN, 0.5, (on_host_LB[[0, 0, 2, 2]], form))
+    parts = [0, form.partition.parts - 1]
+    earlier_LN = form.partition.to_rows(residual_N, parts)
+    held = HeldParts(torch.empty_like(earlier_LN), parts)
+    kernels.add_messages(held, earlier_LN, 0.5, (on_host_LB[np.repeat(parts, 2)], form))
     yield "add_messages", held.sums_LN, _FLOAT32
-    held = HeldParts(earlier_LN, [0, 2])
+    held = HeldParts(earlier_LN, parts)
     yield "move_largest_sums", kernels.move_largest_sums(held, weights, form), _EXACT
     yield "move_largest_sums", earlier_LN, _EXACT
     for subtracts in (True, False):

@@ -41,31 +41,39 @@ def _find_panel(table, n_matrices, UNIT: tl.constexpr):
 
 
 @triton.jit
-def _to_pointer(address, TYPE: tl.constexpr, N_BYTES: tl.constexpr):
-    return tl.multiple_of(address.to(tl.pointer_type(TYPE)), N_BYTES)
+def _to_pointers(address, UNIT: tl.constexpr):
+    """Return an address as pointers to int16 and to float32.
+
+    Triton 3.0 and 3.1 cannot take a pointer's type from an argument.
+    """
+    to_halves = tl.multiple_of(address.to(tl.pointer_type(tl.int16)), 2 * UNIT)
+    to_floats = tl.multiple_of(address.to(tl.pointer_type(tl.float32)), 4 * UNIT)
+    return to_halves, to_floats
 
 
 @triton.jit
 def _load(address, is_half, offsets, mask, UNIT: tl.constexpr):
     """Return float32 or bfloat16 elements as float32."""
+    to_halves, to_floats = _to_pointers(address, UNIT)
     if is_half != 0:
-        halves = tl.load(_to_pointer(address, tl.int16, 2 * UNIT) + offsets, mask, 0)
+        halves = tl.load(to_halves + offsets, mask, 0)
         values = (halves.to(tl.int32) << 16).to(tl.float32, bitcast=True)
     else:
-        values = tl.load(_to_pointer(address, tl.float32, 4 * UNIT) + offsets, mask, 0.0)
+        values = tl.load(to_floats + offsets, mask, 0.0)
     return values
 
 
 @triton.jit
 def _store(address, is_half, offsets, values, mask, UNIT: tl.constexpr):
     """Write elements as float32, or rounded to the nearest bfloat16."""
+    to_halves, to_floats = _to_pointers(address, UNIT)
     if is_half != 0:
         bits = values.to(tl.int32, bitcast=True)
         rounded = (bits + 0x7FFF + ((bits >> 16) & 1)) >> 16  # ties go to the even neighbor
         halves = tl.where(values == values, rounded, 0x7FC0).to(tl.int16)
-        tl.store(_to_pointer(address, tl.int16, 2 * UNIT) + offsets, halves, mask)
+        tl.store(to_halves + offsets, halves, mask)
     else:
-        tl.store(_to_pointer(address, tl.float32, 4 * UNIT) + offsets, values, mask)
+        tl.store(to_floats + offsets, values, mask)
 
 
 @triton.jit
@@ -190,6 +198,8 @@ def add_overdue(table, n_matrices, counts, marks, settings, sign, divisor, found
 
     The gradients are divided by the scalar `divisor`. Nothing is added unless `found_inf` is zero.
     `settings` has each matrix's `min_rate`, `beta` and `maximize`, as in `Overdue`.
+
+    Unlike GPUs may run this for one model. So it avoids `/`, whose rounding is up to the GPU.
     """
     matrix, height, width, down, across = _find_panel(table, n_matrices, 1)
     gradient = tl.load(matrix + lookup.SOURCE)
@@ -199,7 +209,7 @@ def add_overdue(table, n_matrices, counts, marks, settings, sign, divisor, found
     own_settings = settings + 3 * tl.load(matrix + lookup.NUMBER)
     min_rate = tl.load(own_settings)
     beta = tl.load(own_settings + 1)
-    factor = tl.where(tl.load(own_settings + 2) != 0, -sign, sign) / tl.load(divisor)
+    factor = tl.div_rn(tl.where(tl.load(own_settings + 2) != 0, -sign, sign), tl.load(divisor))
     columns = across * PANEL_COLUMNS + tl.arange(0, PANEL_COLUMNS)
     has_marks = columns < tl.where(tl.load(found_inf) == 0, width, 0)
     for top in range(down * PANEL_ROWS, tl.minimum((down + 1) * PANEL_ROWS, height), STRIP_ROWS):
@@ -209,8 +219,8 @@ def add_overdue(table, n_matrices, counts, marks, settings, sign, divisor, found
         is_received = ((marked[None, :] >> tl.arange(0, STRIP_ROWS)[:, None]) & 1) != 0
         # This is the formula of `overdue_shares`.
         others = tl.load(counts + tl.load(matrix + lookup.LINES) + rows, rows < height, 0.0) - 1.0
-        rates = tl.maximum(others / tl.maximum(width - 1, 1).to(tl.float32), min_rate)
-        shares = (1.0 - rates / (1.0 - (1.0 - rates) * beta)) * factor
+        rates = tl.maximum(tl.div_rn(others, tl.maximum(width - 1, 1).to(tl.float32)), min_rate)
+        shares = (1.0 - tl.div_rn(rates, 1.0 - (1.0 - rates) * beta)) * factor
         offsets = rows[:, None] * width + columns[None, :]
         overdue = _load(gradient, gradient_is_half, offsets, is_received, 1) * shares[:, None]
         moved = _load(moment, moment_is_half, offsets, is_received, 1) + overdue
