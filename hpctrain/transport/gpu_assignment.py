@@ -206,9 +206,16 @@ def _split_env_var(variable: str) -> list[str]:
 
 
 def gather_gpu_models(comm: Communicator, device: torch.device) -> list[str]:
-    """Return the sorted names of the ranks' GPU models; none on CPUs. Collective on GPUs."""
+    """Describe each kind of GPU that the ranks have; none on CPUs. Collective on GPUs.
+
+    GPUs of one capability run the same machine code, and torch divides its work by the number of
+    multiprocessors. If both are equal, so are the results, whatever the names and the memory.
+    """
     import torch
 
     if device.type != "cuda":
         return []
-    return sorted(set(comm.allgather_json(torch.cuda.get_device_name(device))))
+    gpu = torch.cuda.get_device_properties(device)
+    kind = f"capability {gpu.major}.{gpu.minor}, {gpu.multi_processor_count} multiprocessors"
+    name_of = dict(comm.allgather_json([kind, gpu.name]))
+    return sorted(f"{name} ({kind})" for kind, name in name_of.items())

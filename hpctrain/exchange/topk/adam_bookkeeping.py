@@ -43,7 +43,7 @@ class AdamBookkeeping:
 
     Attributes:
         rule: None until `enable` succeeds, and in a run that began without the rule.
-        gpu_models: The names of the ranks' GPU models; none on CPUs.
+        gpu_models: The result of `gather_gpu_models`.
     """
 
     def __init__(self, flat: FlatModel, comm: Communicator, kernels: MatrixKernels) -> None:

@@ -34,7 +34,7 @@ from hpctrain.transport.dense_reducer import make_dense_reducer
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 from hpctrain.transport.threads import RankError, ThreadCommunicator, run_threads
 from tests.support.exchange_checkpoints import resume, save
-from tests.support.fake_gpu import one_gpu
+from tests.support.fake_gpu import describe_gpu, one_gpu
 from tests.support.fake_gpu_nccl import with_nccl
 
 pytestmark = pytest.mark.slow
@@ -437,13 +437,15 @@ def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refu
     arguments = run_on_device, "cuda", Topk(**KEYS | keys, algorithm="owner"), None, int
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
-        monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: next(names))
+        monkeypatch.setattr(
+            torch.cuda, "get_device_properties", lambda _: describe_gpu(next(names))
+        )
         if not is_refused:
             assert on_nodes(THREE, *arguments)[0][0].any()
             return
         with pytest.raises(RankError) as refused:
             on_nodes(THREE, *arguments)
-    assert "this job has A100, H200" in str(refused.value)
+    assert "this job has A100 (capability 8.0, 108 multiprocessors), H200 (" in str(refused.value)
     assert isinstance(refused.value.__cause__, MixedGpusError)
 
 
@@ -451,14 +453,16 @@ def test_gpus_of_two_models_are_refused_where_replicas_would_drift(keys, is_refu
 def test_two_nodes_with_unlike_gpus_train_without_the_chosen_part(stored, monkeypatch):
     def run(names, **keys):
         remaining = iter(names)
-        monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: next(remaining))
+        monkeypatch.setattr(
+            torch.cuda, "get_device_properties", lambda _: describe_gpu(next(remaining))
+        )
         config = Topk(gives="gradient", dense_below=20, dense_steps=0, **keys)
         return on_nodes([0, 1], run_on_device, "cuda", config, None, int)[0][0]
 
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         plain_P = run(["H200", "H200"], density=0.01)
-        assert not torch.equal(run(["H200", "H200"]), plain_P)
+        assert not torch.equal(run(["H200", "H100"]), plain_P)
         if stored:  # a resumed run, whose configuration file names its choice
             chosen = partial(NodeDefaults, stored)
             monkeypatch.setattr("hpctrain.exchange.topk.topk_exchange.NodeDefaults", chosen)

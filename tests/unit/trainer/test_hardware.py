@@ -25,6 +25,7 @@ from hpctrain.state import Placed, State
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.failure_detection.failure_kinds import classify_failure
 from hpctrain.transport.threads import RankError, run_threads
+from tests.support.fake_gpu import describe_gpu
 
 ALL = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
 
@@ -244,22 +245,26 @@ def test_idle_gpus_are_named(monkeypatch):
     assert describe_device(torch.device("cuda", 0)) == "cuda:0"
 
 
-@pytest.mark.parametrize("names", [("H200", "H200"), ("H200", "A100")])
-def test_shared_random_numbers_are_refused_on_different_gpu_models(monkeypatch, names):
+@pytest.mark.parametrize(
+    ("other", "is_alike"), [("H200", True), ("H100", True), ("H100 PCIe", False), ("A100", False)]
+)
+def test_shared_random_numbers_are_refused_on_different_gpu_models(monkeypatch, other, is_alike):
     rank_state = threading.local()
-    monkeypatch.setattr(torch.cuda, "get_device_name", lambda device: names[rank_state.rank])
+    gpus = describe_gpu("H200"), describe_gpu(other)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: gpus[rank_state.rank])
 
     def rank_program(comm):
         rank_state.rank = comm.rank
         check_same_gpu_model(comm, torch.device("cuda", 0), "noise")
 
-    if len(set(names)) == 1:
+    if is_alike:
         run_threads(2, rank_program)
         return
     with pytest.raises(RankError) as refused:
         run_threads(2, rank_program)
     assert isinstance(refused.value.__cause__, MixedGpusError)
-    assert "A100, H200" in str(refused.value)
+    assert f"{other} (capability " in str(refused.value)
+    assert "H200 (capability 9.0, 132 multiprocessors)" in str(refused.value)
 
 
 def test_a_run_on_a_gpu_lists_unused_speedups(monkeypatch):
