@@ -89,6 +89,9 @@ def _read_checkpoint(folder: Path) -> dict[int, RankState]:
     for rank in range(index["size"]):
         own = load_file(folder / f"rank-{rank:05d}.safetensors")
         entries = json.loads((folder / f"rank-{rank:05d}.json").read_text())["tensors"]
+        for key, entry in entries.items():
+            if key not in own and "owner" in entry:  # one replica of a shard writes it for all
+                own[key] = ranks[entry["owner"]]["tensors"][key]
         pieces = {key: entry["pieces"] for key, entry in entries.items() if entry.get("pieces")}
         ranks[rank] = {"tensors": replicated | own, "pieces": pieces, "counters": counters}
     return ranks

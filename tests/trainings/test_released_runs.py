@@ -36,8 +36,8 @@ from tests.support.stored_runs import RELEASED, stored_path
 RELEASES = {
     path.parent.name: json.loads(path.read_text())
     for path in sorted(RELEASED.glob("*/expected.json"))
-    # `test_released_exact.py` and `test_released_low_rank.py` have the runs of these two.
-    if path.parent.name not in ("0.11.0", "0.12.0")
+    # The runs of these releases resume bitwise, and have test files of their own.
+    if path.parent.name not in ("0.11.0", "0.12.0", "0.13.0")
 }
 RUNS = RELEASES["0.1.0"]["runs"]
 ALL_RUNS = {

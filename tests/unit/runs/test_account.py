@@ -172,7 +172,7 @@ def test_a_task_of_an_array_finds_the_time_of_its_submission(tmp_path, monkeypat
 def test_runs_of_earlier_releases_show_only_the_times_that_they_recorded(tmp_path):
     runs = [path.parent for path in all_stored_runs().rglob("config.toml")]
     runs = [run for run in runs if (run / "metrics.jsonl").exists()]
-    releases = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0")
+    releases = ("0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0", "0.11.0", "0.12.0", "0.13.0")
     with_accounts = [run for run in runs if run.parent.name in releases]
     assert with_accounts
     assert all(read_account(run).trained_share > 0 for run in with_accounts)
