@@ -46,10 +46,9 @@ def record_launches_of_the_check(monkeypatch):
 
 @pytest.mark.frameworks("triton")
 @pytest.mark.ci_cases("kernels-not release", "trainings-not release")
-@pytest.mark.parametrize(
-    ("subject", "tier"),
-    [("kernels", "not release"), ("kernels", "release"), ("trainings", "not release")],
-)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("tier", ["not release", "release"])
+@pytest.mark.parametrize("subject", ["kernels", "trainings"])
 def test_the_triton_kernels_pass_their_tests_in_the_interpreter(subject, tier):
     """Triton decides on import whether it interprets, so these tests need their own process."""
     tests = Path(__file__).with_name(f"topk_{subject}_interpreted.py")

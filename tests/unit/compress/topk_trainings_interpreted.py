@@ -11,10 +11,14 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from benchmarks.gpu import comparison, full_example
+from benchmarks.gpu.bench import Options
 from hpctrain.compress.topk.fused import check
 from hpctrain.config.loader import load_config_from_dict
 from hpctrain.trainer.entrypoint import run_training
 from hpctrain.trainer.trainer_builder import ProcessGroupInfo, TrainCommandOptions
+from hpctrain.transport import gpu_assignment, threads
+from hpctrain.transport.mpi_reducer import MpiReducer
 from hpctrain.transport.threads import run_threads
 from tests.support.device_training import TREE
 from tests.support.fake_gpu import one_gpu
@@ -74,3 +78,28 @@ def test_all_of_adams_defaults_train_as_with_torch_and_resume(monkeypatch, tmp_p
     differences = torch.cat([(own[key] - other[key]).flatten() for key in weights])
     # Rounding can swap two entries at the selection's threshold. One then waits in the residual.
     assert (differences.abs() > 1e-6).sum() <= 0.001 * len(differences)
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", ["full-sgd", "full-low-rank"])
+def test_the_job_with_all_four_methods_stops_and_resumes(name, monkeypatch, tmp_path):
+    """It is `configs/full.toml` on three simulated nodes, as `make gpu` trains it."""
+
+    def run(train, folder, *, on_cpu=False):
+        settings = full_example.CASES[name].settings(Options(), on_cpu=on_cpu)
+        settings += full_example.TINY
+        return run_threads(4, lambda comm: train(comm, settings, folder), only_waits=True)[0]
+
+    monkeypatch.setattr(threads, "ThreadReducer", MpiReducer)
+    monkeypatch.setattr(check, "compare_with_reference", lambda *_: "")  # it has its own test
+    on_cpu = run(full_example.train, tmp_path / "cpu", on_cpu=True)
+    with one_gpu(monkeypatch, interprets=True):
+        with_nccl(monkeypatch)
+        monkeypatch.setattr(gpu_assignment, "assign_gpus_to_ranks", lambda seen, _: [0] * len(seen))
+        whole = run(full_example.train, tmp_path / "whole")
+        resumed = run(full_example.stop_and_resume, tmp_path / "resumed")
+
+    words = ["slice leaders in groups", "NCCL"]
+    assert list(comparison.find_missing_features(resumed.folder, Options(), words)) == []
+    assert list(comparison.find_other_bits(whole, resumed)) == []
+    assert resumed.loss == pytest.approx(on_cpu.loss, rel=1e-3)
