@@ -62,6 +62,10 @@ LOCAL_LAYOUT = "own.layout"
 """The prefix of a rank's tensors that differ from rank 0's, and the name of the tensor that holds
 this rank's counters and tensor names as JSON.
 """
+SHARDS = "shards"
+"""Name of the exchange's counter with the number of shards in which FSDP2 held the model."""
+JUDGES_SHARDS = "judges_shards"
+"""Name of the exchange's counter that marks a run in which top-k goes by the shards' shapes."""
 PER_RANK = "per_rank"
 """Name of the counter that marks a component as differing between ranks. If the component cannot be
 loaded at another world size, the value names the first differing tensor; else it is empty.

@@ -7,9 +7,10 @@ in `callbacks/`, beside the checks of their versions.
 
 from __future__ import annotations
 
+import copy
 import sys
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from operator import attrgetter
@@ -42,6 +43,11 @@ def backward_pass_id() -> int | None:
 def current_autograd_node() -> Any:
     """Return the autograd node that is being executed, or None."""
     return torch._C._current_autograd_node()
+
+
+def is_accumulating_gradient() -> bool:
+    """Return True while autograd adds to a `.grad`, and calls the hooks that follow that."""
+    return type(current_autograd_node()).__name__ == "AccumulateGrad"
 
 
 def queue_backward_callback(callback: Callable[[], None]) -> None:
@@ -131,12 +137,6 @@ def check_batchnorm_input(layer: BatchNormBase, inputs: Tensor) -> None:
     layer._check_input_dim(inputs)
 
 
-def share_module_buffers(source: nn.Module, target: nn.Module) -> None:
-    """Make the module `target` share the buffers of `source`, including those registered later."""
-    target._buffers = source._buffers
-    target._non_persistent_buffers_set = source._non_persistent_buffers_set
-
-
 # Tensors, compiler and devices
 
 
@@ -150,9 +150,33 @@ def norm_of_each(tensors: list[Tensor]) -> list[Tensor]:
     return list(torch._foreach_norm(tensors))
 
 
-def dtensor_local_shard(tensor: Tensor) -> Tensor:
+def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copy each source into its target, in one operation."""
+    if targets:
+        torch._foreach_copy_(targets, sources)
+
+
+def multiply_each(tensors: list[Tensor], factor: float) -> None:
+    """Multiply tensors in place, in one operation."""
+    if tensors:
+        torch._foreach_mul_(tensors, factor)
+
+
+def zero_each(tensors: list[Tensor]) -> None:
+    """Set tensors to zero, in one operation."""
+    if tensors:
+        torch._foreach_zero_(tensors)
+
+
+def dtensor_local_shard(tensor: Any) -> Tensor:
     """Return this rank's shard of a DTensor without an autograd node; other tensors unchanged."""
-    return getattr(tensor, "_local_tensor", tensor)
+    local: Tensor = getattr(tensor, "_local_tensor", tensor)
+    return local
+
+
+def set_dtensor_local_shard(tensor: Any, local: Tensor) -> None:
+    """Make a DTensor wrap another tensor of the same shape as its shard on this rank."""
+    tensor._local_tensor = local
 
 
 def is_dynamo_imported() -> bool:
@@ -409,6 +433,60 @@ def process_group_timeouts(group: Any) -> set[timedelta]:
     """
     backends = [group._get_backend(device) for device in group._device_types]
     return {backend.options._timeout for backend in backends if hasattr(backend, "options")}
+
+
+# FSDP2. A group holds the parameters that one reduce-scatter serves.
+
+fsdp2_requires_all_reduce = attrgetter("all_reduce_grads")
+"""Returns what `set_requires_all_reduce` or `set_requires_gradient_sync` has last told a group."""
+
+
+def fsdp2_groups(units: Iterable[Any]) -> list[Any]:
+    """Return the `FSDPParamGroup`s of modules to which `fully_shard` was applied."""
+    groups = []
+    for state in dict.fromkeys(unit._get_fsdp_state() for unit in units):
+        has_several = hasattr(state, "_fsdp_param_groups")  # older releases have at most one
+        groups += state._fsdp_param_groups if has_several else [state._fsdp_param_group]
+    return [group for group in groups if group is not None]
+
+
+def fsdp2_parameters(group: Any) -> list[nn.Parameter]:
+    """Return a group's sharded parameters, in the order in which FSDP2 calls their hooks."""
+    return [parameter.sharded_param for parameter in group.fsdp_params]
+
+
+def fsdp2_offloads_to_cpu(group: Any) -> bool:
+    """Return True if a group has a `CPUOffloadPolicy`."""
+    return any(parameter.offload_to_cpu for parameter in group.fsdp_params)
+
+
+def fsdp2_has_own_divisor(group: Any) -> bool:
+    """Return True if the script has called `set_gradient_divide_factor` for a group."""
+    return getattr(group, "gradient_divide_factor", None) is not None
+
+
+@contextmanager
+def fsdp2_without_all_reduce(group: Any) -> Iterator[None]:
+    """Make a group average over its shards alone in a `with` block, as if it had no replicas.
+
+    Its DTensors keep their mesh and their placements.
+    """
+
+    def use_mesh_info(info: Any) -> None:
+        # FSDP2 compares the two to see whether it reshards to a smaller mesh after forward.
+        if group.post_forward_mesh_info == group.mesh_info:
+            group.post_forward_mesh_info = info
+        group.mesh_info = info
+
+    original = group.mesh_info
+    alone = copy.copy(original)
+    # The class decides whether FSDP2 all-reduces.
+    alone.__class__ = sys.modules[type(original).__module__].FSDPMeshInfo
+    use_mesh_info(alone)
+    try:
+        yield
+    finally:
+        use_mesh_info(original)
 
 
 # Profiler

@@ -133,8 +133,8 @@ def _check_trainer_supported(trainer: Any, methods: DdpMethods | None) -> None:
             "hpctrain's track does not support a Trainer with DeepSpeed or FSDP1. Use DDP or FSDP2 "
             f"(fsdp_config={{'version': 2}}), {without_track}"
         )
-    if trainer.is_fsdp_enabled and methods:
-        raise UsageError("exchange= and sync= need a Trainer with DDP: remove them to use FSDP2")
+    if trainer.is_fsdp_enabled and methods and methods.rules:
+        raise UsageError("sync= needs a Trainer with DDP. With FSDP2, give exchange= instead")
     if trainer.args.auto_find_batch_size or trainer.model_init is not None:
         raise UsageError(
             "with auto_find_batch_size or model_init the Trainer restarts training by itself, "

@@ -16,6 +16,7 @@ returns a `LoopHandle` for collectives, metrics and the end of the training.
 These subpackages implement them. Each imports only those below it:
 
 - `handles`: the returned objects.
+- `fsdp`: the exchange between the replicas of a sharded model.
 - `ddp`: the communication hook and the set-up behind `track(..., exchange=, sync=)`.
 - `grad_sync`: the autograd hooks and the gradient reducer behind `attach`.
 - `checks`: warnings about the script.

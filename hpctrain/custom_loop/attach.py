@@ -137,9 +137,10 @@ def attach(
         )
     layout = None
     if any(map(is_dtensor, model.parameters())):
-        from hpctrain.custom_loop.grad_sync import fsdp
+        from hpctrain.custom_loop.fsdp.attach_reducer import FsdpGradientReducer
+        from hpctrain.custom_loop.fsdp.layout import build_fsdp_communicators
 
-        layout = fsdp.build_fsdp_communicators(model, comm)
+        layout = build_fsdp_communicators(model, comm)
     if layout is not None and sync_batchnorm:
         raise UsageError("sync_batchnorm=True does not support models sharded by fully_shard")
     if coordinator:
@@ -156,7 +157,7 @@ def attach(
         if layout is None:
             reducer = GradientReducer(model, optimizer, config, comm, coordinator, hooks)
         else:
-            reducer = fsdp.FsdpGradientReducer(model, layout, coordinator, optimizer, config, hooks)
+            reducer = FsdpGradientReducer(model, layout, coordinator, optimizer, config, hooks)
         record.add_exchange(reducer)
         record.checkpoint_blockers.append(lambda: reducer.is_accumulating)
         record.pending_checks.append(reducer.poll_pending_grads)

@@ -1,7 +1,7 @@
 """`hpctrain.track`: hpctrain in a script that keeps its DDP or FSDP setup.
 
 hpctrain locks a run folder, writes checkpoints in the background, stops all ranks at the same step
-before the time limit, and resumes with the next sample. Further arguments compress DDP's gradients,
+before the time limit, and resumes with the next sample. Further arguments compress the gradients,
 synchronize nodes only periodically, and measure the gradient diversity or adapt the batch size.
 """
 
@@ -37,7 +37,7 @@ from hpctrain.custom_loop.handles.base_loop_handle import (
 from hpctrain.custom_loop.model import checkpointed_model as model_registration
 from hpctrain.custom_loop.model.checkpointed_model import find_grad_scaler
 from hpctrain.errors import UsageError, warn_user
-from hpctrain.params.dtensor import reshard_fsdp2_parameters
+from hpctrain.params.dtensor import fsdp2_modules, reshard_fsdp2_parameters
 from hpctrain.transport.communicator import Communicator
 
 if TYPE_CHECKING:
@@ -85,8 +85,9 @@ def track(
             passed the model to `attach` or `reconcile`, `track` reuses the handle that they
             returned.
         optimizer: The optimizer of the model's parameters, or a list of optimizers.
-        exchange: The method that replaces DDP's gradient all-reduce. Pass an object from
-            `hpctrain.exchange`, such as `Dense(wire_dtype="int4")`.
+        exchange: The method that replaces the gradient all-reduce of DDP, or that between the
+            replicas of a model sharded by `fully_shard`. Pass an object from `hpctrain.exchange`,
+            such as `Topk()` or `Dense(wire_dtype="int4")`.
         sync: The methods that periodically synchronize parameters between nodes, as in local SGD.
             Pass objects from `hpctrain.sync`, such as `[Average(every=8)]`. If you combine several
             synchronization methods, put the method that spans the fewest ranks first. With `sync`,
@@ -236,8 +237,7 @@ def open_loop_handle(
                 )
             yield handle
             return
-    has_rules_alone = methods is not None and bool(methods.rules) and methods.exchange is None
-    has_sharded_replicas = has_rules_alone and bool(model_registration.fsdp2_modules(inner))
+    has_sharded_replicas = bool(methods and fsdp2_modules(inner))
     if comm is None and not has_sharded_replicas:
         _check_process_group(ranks)
     optimizers = multi_optimizer.unwrap_optimizers(optimizer)
@@ -254,7 +254,11 @@ def open_loop_handle(
         record.checkpoint_blockers.append(is_accumulating)
         record.watch_unapplied_gradients()
         handle_class = LoopHandle
-        if methods and has_sharded_replicas:
+        if methods and has_sharded_replicas and methods.exchange is not None:
+            from hpctrain.custom_loop.fsdp.setup import add_sharded_exchange
+
+            add_sharded_exchange(record, methods, ranks)
+        elif methods and has_sharded_replicas:
             from hpctrain.custom_loop.handles.ddp_handle import DdpReplicaHandle
             from hpctrain.custom_loop.handles.replica_setup import add_rules_without_ddp
             from hpctrain.params.fsdp_shards import FsdpShards
@@ -306,15 +310,12 @@ def _can_use_methods(model: nn.Module, ddp: nn.Module | None, comm: Communicator
     A single rank needs none, and gets a warning.
 
     Raises:
-        UsageError: The model is sharded, or has no wrapper on several ranks.
+        UsageError: The model is sharded without FSDP2, or has no wrapper on several ranks.
     """
     if model_registration.is_sharded(model):
         raise UsageError(
-            "this model is sharded: exchange= needs DDP, and sync= needs DDP or fully_shard. Shard "
-            "it within each node, and let hpctrain connect the nodes:\n"
-            "    fully_shard(model, mesh=hpctrain.node_mesh())\n"
-            "    hpctrain.track(model, optimizer, sync=[...])  # or, to compress gradients:\n"
-            "    hpctrain.attach(model, optimizer, exchange=...).track(loader=loader)"
+            "exchange= and sync= do not support FSDP1 or tensor parallelism. Shard the model with "
+            "fully_shard(model, mesh=hpctrain.node_mesh()), and hpctrain connects the nodes"
         )
     if comm.size == 1:
         warn_user("warning: exchange= and sync= do nothing on one rank")

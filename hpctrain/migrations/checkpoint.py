@@ -9,7 +9,16 @@ import json
 from typing import Any
 
 from hpctrain.migrations.training_rules import allow_adam_rule
-from hpctrain.state import CONTENT, EXTRA, Counter, Placed, State, strip_wrapper_prefixes
+from hpctrain.state import (
+    CONTENT,
+    EXTRA,
+    JUDGES_SHARDS,
+    SHARDS,
+    Counter,
+    Placed,
+    State,
+    strip_wrapper_prefixes,
+)
 
 CONTENT_TENSOR = "text"
 """Up to 0.2.0, a rank saved its packed `state_dict()` under this name, and saved no layout."""
@@ -24,6 +33,24 @@ def upgrade_checkpoint(parts: dict[str, State], version: int) -> dict[str, State
     _upgrade_loop_position(parts)
     allow_adam_rule(parts, version)
     return parts
+
+
+def describe_sharded_exchanges(index: dict[str, Any]) -> None:
+    """Add to a state.json what the exchange of a sharded model lacked up to 0.13.0, in place.
+
+    That is the number of shards. Top-k also took each shard for a whole parameter, and such a run
+    must continue to do so, because the layout of its residuals and bases follows from that.
+    """
+    for name, part in index["parts"].items():
+        kind, _, number = name.partition(".")
+        counters = part["counters"]
+        if kind != "exchange" or not number or SHARDS in counters:
+            continue
+        tensors = index["parts"][f"model.{number}"]["tensors"].values()
+        if pieces := next((entry["pieces"] for entry in tensors if entry.get("pieces")), None):
+            counters[SHARDS] = index["size"] // pieces["parties"]
+            if "gives" in counters:
+                counters[JUDGES_SHARDS] = True
 
 
 def _upgrade_clock(clock: State) -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,6 +17,26 @@ from hpctrain.state import FlatVectorLayout, Placed, State, StridedRange
 def is_dtensor(tensor: Any) -> bool:
     """Return True if the tensor is a `DTensor`, without importing that class."""
     return hasattr(tensor, "to_local")
+
+
+def fsdp2_modules(module: nn.Module) -> list[nn.Module]:
+    """Return all parts of a model to which `fully_shard` was applied."""
+    # If the script has not imported FSDP, this is the empty tuple, of which nothing is an instance.
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [part for part in module.modules() if isinstance(part, kind)]
+
+
+@contextmanager
+def skipping_hsdp_all_reduce(module: nn.Module) -> Iterator[None]:
+    """Let an FSDP2 model accumulate gradient shards within each replica, inside a `with` block."""
+    units: list[Any] = fsdp2_modules(module)
+    for unit in units:
+        unit.set_requires_all_reduce(False, recurse=False)
+    try:
+        yield
+    finally:
+        for unit in units:
+            unit.set_requires_all_reduce(True, recurse=False)
 
 
 def reshard_fsdp2_parameters(module: nn.Module) -> None:
@@ -103,16 +124,17 @@ def shard_for_checkpoint(tensor: Any) -> Placed:
     return Placed(local.reshape(-1), "pieces", "keep", layout)
 
 
-def prefix_keys_with_shard_id(state: State, shard: int) -> State:
+def prefix_keys_with_shard_id(state: State, shard: int, *, keeps_pieces: bool = False) -> State:
     """Prefix the tensor names of a checkpoint state with the index of a model shard.
 
     This keeps the states of a sharded model's parts apart in one checkpoint.
 
     Such a state belongs to one shard of the model, and is dropped if the world size changes.
+    Residuals are not, and with `keeps_pieces` neither are the pieces that all replicas share.
     """
     tensors = {}
     for name, placed in state.tensors.items():
-        if placed.pieces is None or placed.resize == "keep":
+        if placed.pieces is None or (placed.resize == "keep" and not keeps_pieces):
             placed = Placed(placed.tensor, "per_rank", "reset", is_common=placed.is_common)
         tensors[f"{shard}.{name}"] = placed
     return State(tensors, state.counters)
@@ -127,9 +149,9 @@ def select_shard_state(state: State, shard: int) -> State:
     return State(of_shard.tensors, state.counters)
 
 
-def dtensor_like(template: Any, local: Tensor) -> Any:
+def dtensor_like(template: Any, local: Tensor) -> Tensor:
     """Wrap a local shard as a `DTensor` with the mesh, placements and shape of `template`."""
-    return type(template.data).from_local(
+    wrapped: Tensor = type(template.data).from_local(
         local.reshape(template.to_local().shape),
         template.device_mesh,
         template.placements,
@@ -137,3 +159,4 @@ def dtensor_like(template: Any, local: Tensor) -> Any:
         shape=template.shape,
         stride=template.stride(),
     )
+    return wrapped

@@ -29,6 +29,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
@@ -43,6 +44,7 @@ from hpctrain import torch_compat
 from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
 from hpctrain.params.autograd_gradients import AutogradGradients
+from hpctrain.params.dtensor import is_dtensor, local_shard
 from hpctrain.params.frozen_base import find_frozen_base
 from hpctrain.params.memory_format import is_channels_last, view_flat_as_weight
 from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks, may_skip_broadcast
@@ -69,6 +71,7 @@ class FlatModel:
         eval_modules: Its submodules that stay in eval mode during training.
         parameters: Its trainable parameters; `parameters[i]` is named `names[i]`.
         names, shapes: The name and the shape of each parameter, in order.
+        whole_shapes: The shapes by which top-k judges them, of which `shapes` may be shards.
         slices: The slice of each parameter in both vectors.
         n_params: P, the length of both vectors. A complex element counts twice.
         device: The device of the parameters and of both vectors.
@@ -128,32 +131,34 @@ class FlatModel:
         named.sort(key=lambda item: self._saved_place(item[0]))
         # Record the order before the sorts below, which a resumed run repeats for its exchange.
         self._module_order = [name for name, _ in named]
-        named.sort(key=lambda item: not item[1].is_complex())  # complex parameters first
+        named.sort(key=lambda item: self._is_placed_later(item[1]))
         if comes_last is not None:
-            named.sort(key=lambda item: comes_last(item[1].shape))
+            named.sort(key=lambda item: comes_last(self._whole_shape(item[1])))
         self.names = [name for name, _ in named]
         self.parameters = [p for _, p in named]
-        self.shapes = [p.shape for p in self.parameters]
+        self.shapes = [local_shard(p).shape for p in self.parameters]
+        self.whole_shapes = list(map(self._whole_shape, self.parameters))
         self.slices: list[slice] = []
         self.n_params = 0
         self._complex_starts: set[int] = set()
-        for name, p in named:
+        for (name, p), shape in zip(named, self.shapes, strict=True):
             if p.is_complex():
                 _check_even_offset(name, self.n_params)
                 self._complex_starts.add(self.n_params)
-            size = p.numel() * (2 if p.is_complex() else 1)
+            size = shape.numel() * (2 if p.is_complex() else 1)
             self.slices.append(slice(self.n_params, self.n_params + size))
             self.n_params += size
         self._channels_last = [is_channels_last(p) and not p.is_complex() for p in self.parameters]
-        like = self.parameters[0].detach() if named else torch.empty(0, dtype=torch.float32)
+        like = local_shard(self.parameters[0]) if named else torch.empty(0, dtype=torch.float32)
         self.device = like.device
         self.dtype = _vector_dtype(like)
         self.has_bfloat16 = any(p.dtype == torch.bfloat16 for p in self.parameters)
+        has_vector = not (self.has_bfloat16 or any(map(is_dtensor, self.parameters)))
         is_unaligned = _has_unaligned_gpu_params(self.parameters, self.slices)
-        self._separate_storages = is_unaligned and not self.has_bfloat16
+        self._separate_storages = is_unaligned and has_vector
         # The first parameter's separate storage needs room to start before the vector.
         padding = _ALIGNMENT_BYTES // self.dtype.itemsize if self._separate_storages else 0
-        length = 0 if self.has_bfloat16 else padding + self.n_params
+        length = padding + self.n_params if has_vector else 0
         self._params_P = like.new_zeros(length, dtype=self.dtype)[padding:]
         self._grad_views: dict[nn.Parameter, Tensor] = {}
         self._bfloat16_grads_N: Tensor | None = None
@@ -163,6 +168,15 @@ class FlatModel:
         self.on_ready: Callable[[int, int], None] | None = None
         if self._separate_storages and torch_compat.is_dynamo_imported():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
+        self._move_into_vectors()
+
+    def _whole_shape(self, parameter: nn.Parameter) -> torch.Size:
+        return parameter.shape
+
+    def _is_placed_later(self, parameter: nn.Parameter) -> bool:
+        return not parameter.is_complex()
+
+    def _move_into_vectors(self) -> None:
         self._make_params_flat_views(p.detach() for p in self.parameters)
         self._make_gradient_views()
         self.attach_gradients()
@@ -187,7 +201,7 @@ class FlatModel:
         if not self.has_bfloat16:
             return
         bfloat16_params = {i: p for i, p in enumerate(self.parameters) if p.dtype == torch.bfloat16}
-        sizes = [p.numel() for p in bfloat16_params.values()]
+        sizes = [self.shapes[position].numel() for position in bfloat16_params]
         self._bfloat16_grads_N = self.grads_P.new_zeros(sum(sizes), dtype=torch.bfloat16)
         start = 0
         for (position, p), size in zip(bfloat16_params.items(), sizes, strict=True):
@@ -590,6 +604,43 @@ class FlatModel:
         except ConfigError as error:
             remedy = "Resume with the [model] and [data] tables the run was started with."
             raise ConfigError(f"{error}. {remedy}") from error
+
+
+class FedFlatModel(FlatModel):
+    """A `FlatModel` whose gradients come from DDP or FSDP2, and not from autograd. Local.
+
+    Attributes:
+        positions: The index of each parameter in `parameters`.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        comes_last: Callable[[torch.Size], bool],
+        held: Collection[nn.Parameter],
+    ) -> None:
+        super().__init__(module, comes_last, held, allows_bfloat16=True)
+        self.positions = {parameter: index for index, parameter in enumerate(self.parameters)}
+        self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
+            OrderedDict() for _ in self.parameters
+        ]
+
+    def get_gradient(self, parameter: nn.Parameter) -> Tensor:
+        """Return a parameter's (N,) gradient where the exchange has left it, without a copy."""
+        return self.grads_P[self.slices[self.positions[parameter]]]
+
+    def register_gradient_hook(
+        self, position: int, hook: Callable[[Tensor], None]
+    ) -> RemovableHandle:
+        """Call `hook(parameter)` whenever `announce_gradient` is called for that parameter."""
+        handle = RemovableHandle(self._gradient_hooks[position])
+        self._gradient_hooks[position][handle.id] = hook
+        return handle
+
+    def announce_gradient(self, parameter: nn.Parameter) -> None:
+        """Tell the exchange that a parameter's gradient is complete, and where it reads it."""
+        for hook in self._gradient_hooks[self.positions[parameter]].values():
+            hook(parameter)
 
 
 def all_finite(values: Tensor) -> bool:

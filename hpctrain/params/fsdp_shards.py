@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.errors import ConfigError
+from hpctrain.params.checksum import combined_tensor_checksum
 from hpctrain.params.dtensor import local_shard, reshard_fsdp2_parameters, shard_addresses
 from hpctrain.params.rank_consistency_check import check_shapes_match_on_ranks
 from hpctrain.state import strip_wrapper_prefixes
@@ -76,11 +77,24 @@ class FsdpShards:
         """
         trained = zip(self.names, self.parameters, strict=True)
         check_shapes_match_on_ranks(comm, trained, "trainable parameters")
-        named = [*self.module.named_parameters(), *self.module.named_buffers()]
-        check_shapes_match_on_ranks(comm, named, "other parameters or buffers")
-        for _, tensor in named:
-            shard = local_shard(tensor)
-            dense = shard.contiguous()
-            TensorCollectives(comm).broadcast(dense.view(-1), 0)
-            if not shard.is_contiguous():
-                shard.copy_(dense)
+        broadcast_shards(self.module, comm)
+
+
+def broadcast_shards(module: nn.Module, comm: Communicator, root: int = 0) -> None:
+    """Take a sharded model's shards and buffers from the rank `root` of `comm`. Collective.
+
+    Raises:
+        ConfigError: On all ranks, if their models differ.
+    """
+    reshard_fsdp2_parameters(module)
+    named = [*module.named_parameters(), *module.named_buffers()]
+    check_shapes_match_on_ranks(comm, named, "other parameters or buffers")
+    shards = [local_shard(tensor) for _, tensor in named]
+    # Seeded or pretrained weights are equal already, and a checksum is faster than a network.
+    if len(set(comm.allgather_bytes(combined_tensor_checksum(shards)))) == 1:
+        return
+    for shard in shards:
+        dense = shard.contiguous()
+        TensorCollectives(comm).broadcast(dense.view(-1), root)
+        if not shard.is_contiguous():
+            shard.copy_(dense)

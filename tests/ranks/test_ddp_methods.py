@@ -300,7 +300,7 @@ def sharded():
     ("build", "methods", "message"),
     [
         (Net, {"exchange": INT4}, "Give track the wrapper"),
-        (sharded, {"exchange": INT4}, r"fully_shard\(model, mesh=hpctrain.node_mesh"),
+        (sharded, {"exchange": INT4, "sync": [SPARSE]}, "not both"),
         (hooked_ddp, {"exchange": INT4}, "has one already"),
         (
             lambda: DistributedDataParallel(nn.Embedding(4, 4, sparse=True)),

@@ -12,8 +12,18 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from hpctrain.custom_loop.grad_sync.fsdp import LocalShardModule
+from hpctrain import torch_compat
+from hpctrain.custom_loop.fsdp.attach_reducer import FsdpGradientReducer
+from hpctrain.custom_loop.fsdp.track_reducer import HsdpGradientReducer
+from hpctrain.params.flat_shards import FlatShards
 from tests.support.fake_gpu import FakeGpu, OnGpu, hooked, move
+
+HOOKS = [
+    (FsdpGradientReducer, "_on_shard"),
+    (HsdpGradientReducer, "_on_shard"),
+    (HsdpGradientReducer, "_begin_pass"),
+    (HsdpGradientReducer, "_end_pass"),
+]
 
 
 class Linear(nn.Linear):
@@ -39,9 +49,24 @@ def with_dtensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
         with torch._C.DisableTorchFunction():
             return from_local(move(local, Tensor), *args, **kwargs)
 
+    def read_shard(tensor):
+        with torch._C.DisableTorchFunction():
+            return move(tensor._local_tensor, OnGpu) if isinstance(tensor, DTensor) else tensor
+
+    def set_shard(tensor, local):
+        assert isinstance(local, OnGpu), "a part on the CPU for a mesh of GPUs"
+        with torch._C.DisableTorchFunction():
+            tensor._local_tensor = move(local, Tensor)
+        tensor.given_shard = local
+
+    def owns_gradient(flat, parameter):  # `move` makes a new object of the view each time
+        return getattr(parameter.grad, "given_shard", None) is flat._grad_views[parameter]
+
     monkeypatch.setattr(DTensor, "to_local", returning_on_gpu(DTensor.to_local))
     monkeypatch.setattr(DTensor, "full_tensor", returning_on_gpu(DTensor.full_tensor))
     monkeypatch.setattr(DTensor, "from_local", staticmethod(from_gpu))
-    monkeypatch.setattr(
-        LocalShardModule, "take_grads_from_fsdp", hooked(gpu, LocalShardModule.take_grads_from_fsdp)
-    )
+    monkeypatch.setattr(FlatShards, "owns_gradient", owns_gradient)
+    monkeypatch.setattr(torch_compat, "dtensor_local_shard", read_shard)
+    monkeypatch.setattr(torch_compat, "set_dtensor_local_shard", set_shard)
+    for reducer, name in HOOKS:
+        monkeypatch.setattr(reducer, name, hooked(gpu, getattr(reducer, name)))

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
 
@@ -17,6 +17,7 @@ from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage
 from hpctrain.custom_loop.updates.pending_gradients import have_zero_gradients
 from hpctrain.errors import UsageError
+from hpctrain.params.dtensor import fsdp2_modules
 
 LOOP_FORM = "if track.update_due(): optimizer.step(); optimizer.zero_grad()"
 """The lines that a loop with `batch=` needs after `backward()`, for messages."""
@@ -67,6 +68,9 @@ class GradientAccumulator:
             note = torch.compiler.disable(self._note_sync_mode)
             # This hook runs first, to read DDP's sync flag before `ddp/lone_rank.py` changes it.
             self._cleanup.enter_context(model.ddp.register_forward_pre_hook(note, prepend=True))
+        hook_gathered = torch.compiler.disable(self._hook_gathered_parameters)
+        for unit in fsdp2_modules(self._model):
+            self._cleanup.enter_context(unit.register_forward_pre_hook(hook_gathered))
         ends = Event.AFTER_UPDATE, Event.UPDATE_SKIPPED
         subscribe = model.hooks.subscribe
         self._cleanup.callback(subscribe(Stage.CHECKS, {Event.STEP_CALLED: self._check_due}))
@@ -154,6 +158,12 @@ class GradientAccumulator:
         for node in nodes.values():
             self._gradient_hooks.callback(node.register_prehook(divide).remove)
         return nodes
+
+    def _hook_gathered_parameters(self, unit: nn.Module, _: object) -> None:
+        """Divide the gradients of the full parameters that FSDP2 has put in place of the shards."""
+        if self.divisor > 1 and torch.is_grad_enabled():
+            new = [p for p in unit.parameters() if p.requires_grad and p not in self._grad_nodes]
+            self._grad_nodes |= self._add_hooks(new)
 
     def _include_added_parameters(self) -> None:
         """Divide the gradients of parameters that have joined the optimizer since the last pass."""

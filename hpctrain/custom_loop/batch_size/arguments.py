@@ -55,7 +55,7 @@ class BatchOptions:
             raise UsageError("lr_scaling= has no effect without batch=; leave it out")
         if batch is not None:
             check_argument_type("batch", batch, BatchTable)
-            _check_policy(batch, diversity, is_sharded=is_sharded)
+            _check_policy(batch, diversity)
             lr_scaling = _choose_lr_scaling(batch, lr_scaling, optimizer)
             wanted = "noise" in batch.needs or batch.measure == "on" or lr_scaling == "adascale"
             if diversity or wanted or batch.metric == "optimizer":
@@ -115,12 +115,7 @@ def fit_policy_to_loader(
     return policy, per_pass
 
 
-def _check_policy(policy: BatchTable, diversity: Any, *, is_sharded: bool) -> None:
-    if is_sharded:
-        raise UsageError(
-            "batch= does not support FSDP. Measure with hpctrain.track(model, optimizer, "
-            "diversity=True), and set the batch size that `hpctrain status` suggests"
-        )
+def _check_policy(policy: BatchTable, diversity: Any) -> None:
     if policy.needs & {"epoch", "oracle"}:
         raise UsageError(
             f"{type(policy).__name__} needs the gradients of a whole epoch, which only `hpctrain "

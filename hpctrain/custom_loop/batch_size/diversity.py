@@ -24,13 +24,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from hpctrain.custom_loop.model.checkpointed_model import fsdp2_modules
 from hpctrain.custom_loop.updates.hooks import Event, OptimizerStep, Stage, UpdateHooks
 from hpctrain.noise import optimizer_metric
 from hpctrain.noise.gradient_sketches import SKETCH_SIZE, GradientRandomProjection
 from hpctrain.noise.noise_history import NoiseHistory
 from hpctrain.noise.noise_scale_estimate import GroupSums
-from hpctrain.params.dtensor import is_dtensor
+from hpctrain.params.dtensor import fsdp2_modules, is_dtensor
 from hpctrain.state import Placed, State
 from hpctrain.transport.communicator import Communicator
 
@@ -104,10 +103,18 @@ class LoopDiversityMonitor(NoiseHistory):
         self._first_of_pair: tuple[int, np.ndarray] | None = None
         """On a single rank, the seed and the sketch of an update that awaits the next one."""
         self._measuring_s = 0.0
-        self._unsharded: dict[str, nn.Parameter] = {}
-        """FSDP2's full parameters, which get the local gradients, by name."""
-        find = torch.compiler.disable(partial(self._find_unsharded_parameters, model))
-        self._fsdp_hooks = [unit.register_forward_pre_hook(find) for unit in fsdp2_modules(model)]
+        self._add_eagerly = torch.compiler.disable(self._add_gradient)
+        self._unsharded: dict[int, nn.Parameter] = {}
+        """FSDP2's full parameters, which get the local gradients, by their place in the sketch."""
+        units = set(fsdp2_modules(model))
+        names = sorted(name for name, _ in model.named_parameters()) if units else []
+        self._place_of = {name: place for place, name in enumerate(names)}
+        find = torch.compiler.disable(self._find_unsharded_parameters)
+        self._fsdp_hooks = [
+            unit.register_forward_pre_hook(partial(find, prefix))
+            for prefix, unit in model.named_modules()
+            if unit in units
+        ]
         self._is_sharded = bool(self._fsdp_hooks)
 
         self._by_optimizer: dict[object, _OptimizerSketch] = {}
@@ -159,7 +166,7 @@ class LoopDiversityMonitor(NoiseHistory):
             loss_scale: Returns the factor by which the measured gradients exceed their mean.
         """
         # FSDP2 reuses its full parameters, so they need to be found only once.
-        while self._fsdp_hooks and self._unsharded:
+        while self._fsdp_hooks and len(self._unsharded) == len(self._place_of):
             self._fsdp_hooks.pop().remove()
         assert self._reducer is not None
         self._reducer.send_copied_sketch()  # a GPU's sketch of the previous update
@@ -222,32 +229,33 @@ class LoopDiversityMonitor(NoiseHistory):
         return total
 
     def _install_gradient_hooks(self) -> None:
-        add_gradient = torch.compiler.disable(self._add_gradient)
-        for position, (parameter, optimizer, group) in enumerate(self._measured_parameters()):
-            if parameter.requires_grad:
-                hook = partial(add_gradient, position, parameter, optimizer, group)
-                self._hooks.append(parameter.register_hook(hook))
+        if self._is_sharded:
+            for place, parameter in self._unsharded.items():
+                self._hook_parameter(place, parameter, None, None)
+            return
+        groups = [(o, group) for o in self._optimizers for group in o.param_groups]
+        measured = [(p, optimizer, group) for optimizer, group in groups for p in group["params"]]
+        for place, arguments in enumerate(measured):
+            self._hook_parameter(place, *arguments)
+
+    def _hook_parameter(self, place: int, parameter: Tensor, optimizer: Any, group: Any) -> None:
+        if parameter.requires_grad:
+            hook = partial(self._add_eagerly, place, parameter, optimizer, group)
+            self._hooks.append(parameter.register_hook(hook))
 
     def _remove_gradient_hooks(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
 
-    def _measured_parameters(self) -> Sequence[tuple[Any, ...]]:
-        """Return each parameter with its optimizer and group, in the same order on all ranks."""
-        if self._is_sharded:
-            return [(self._unsharded[name], None, None) for name in sorted(self._unsharded)]
-        return [
-            (parameter, optimizer, group)
-            for optimizer in self._optimizers
-            for group in optimizer.param_groups
-            for parameter in group["params"]
-        ]
-
-    def _find_unsharded_parameters(self, model: nn.Module, *_: Any) -> None:
+    def _find_unsharded_parameters(self, prefix: str, unit: nn.Module, _: object) -> None:
         """Note the parameters that FSDP2 has just put in place of shards (a forward pre-hook)."""
-        for name, parameter in model.named_parameters():
-            if not is_dtensor(parameter):
-                self._unsharded[name] = parameter
+        for name, parameter in unit.named_parameters(prefix):
+            place = self._place_of.get(name)
+            if place is None or place in self._unsharded or is_dtensor(parameter):
+                continue
+            self._unsharded[place] = parameter
+            if self._seed is not None:  # a resumed job must measure its first update too
+                self._hook_parameter(place, parameter, None, None)
 
     def _add_gradient(
         self,

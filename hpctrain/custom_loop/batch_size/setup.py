@@ -9,8 +9,9 @@ from typing import Any
 from hpctrain.custom_loop.batch_size.adaptation import AdaptiveBatchSize
 from hpctrain.custom_loop.batch_size.arguments import BatchOptions
 from hpctrain.custom_loop.batch_size.measurement import DiversityMeasurement, ScriptLoop
-from hpctrain.custom_loop.model.checkpointed_model import fsdp2_modules, is_sharded
+from hpctrain.custom_loop.model.checkpointed_model import is_sharded
 from hpctrain.errors import UsageError
+from hpctrain.params.dtensor import fsdp2_modules
 
 __all__ = ["ScriptLoop", "plan_measurement"]
 
@@ -30,8 +31,8 @@ def plan_measurement(
     options = BatchOptions.from_arguments(model.optimizer, is_sharded=sharded, **arguments)
     if options and sharded and not fsdp2_modules(model.user_model):
         raise UsageError(
-            "diversity= cannot see the gradients inside FullyShardedDataParallel, or of a tensor-"
-            "parallel model. Shard the model with torch.distributed.fsdp.fully_shard"
+            "batch= and diversity= cannot see the gradients inside FullyShardedDataParallel, or of "
+            "a tensor-parallel model. Shard the model with torch.distributed.fsdp.fully_shard"
         )
     if options is None:
         return None
@@ -43,7 +44,7 @@ def plan_measurement(
             f"{n_models}. Give them as one, nn.ModuleList([one, other]), or only measure: "
             "diversity=True"
         )
-    if model.flat is None and model.ddp is None and loop.comm.size > 1:
+    if model.flat is None and model.ddp is None and not sharded and loop.comm.size > 1:
         raise UsageError(
             "batch= must turn gradient averaging off while it accumulates, and cannot tell who "
             "averages the gradients of this model. Give track the model with its "

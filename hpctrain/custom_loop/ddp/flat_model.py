@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import mmap
-from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.hooks import RemovableHandle
 
 from hpctrain import torch_compat
 from hpctrain.custom_loop.model.checkpointed_model import unwrap_model
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.exchange.base import Exchange
-from hpctrain.params.flat import FlatModel, alias_with_own_storage
+from hpctrain.params.flat import FedFlatModel, alias_with_own_storage
 from hpctrain.transport.communicator import Communicator
 
 
-class DdpFlatModel(FlatModel):
+class DdpFlatModel(FedFlatModel):
     """A `FlatModel` whose gradient vector is filled from DDP's buckets. All methods are local.
 
     No `.grad` is a view of the vector. The exchange therefore keeps its own fixed buckets and
@@ -37,12 +35,7 @@ class DdpFlatModel(FlatModel):
         comes_last: Callable[[torch.Size], bool],
         held: Collection[nn.Parameter],
     ) -> None:
-        super().__init__(module, comes_last, held, allows_bfloat16=True)
-        self.positions = {parameter: index for index, parameter in enumerate(self.parameters)}
-        """The index of each parameter in `parameters`."""
-        self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
-            OrderedDict() for _ in self.parameters
-        ]
+        super().__init__(module, comes_last, held)
         self._lent: dict[nn.Parameter, Tensor] = {}
         """The gradients that the exchange reads and overwrites in DDP's buckets."""
 
@@ -75,22 +68,12 @@ class DdpFlatModel(FlatModel):
             torch.mul(gradient_N, factor, out=self.get_gradient(parameter))
         else:  # `mul` would round the product to bfloat16
             self.get_gradient(parameter).copy_(gradient_N).mul_(factor)
-        for hook in self._gradient_hooks[position].values():
-            hook(parameter)
+        self.announce_gradient(parameter)
 
     def get_gradient(self, parameter: nn.Parameter) -> Tensor:
-        """Return a parameter's (N,) gradient where the exchange has left it, without a copy."""
         if parameter in self._lent:
             return self._lent[parameter]
-        return self.grads_P[self.slices[self.positions[parameter]]]
-
-    def register_gradient_hook(
-        self, position: int, hook: Callable[[Tensor], None]
-    ) -> RemovableHandle:
-        """Call `hook(parameter)` whenever `put_gradient` has delivered the parameter's gradient."""
-        handle = RemovableHandle(self._gradient_hooks[position])
-        self._gradient_hooks[position][handle.id] = hook
-        return handle
+        return super().get_gradient(parameter)
 
     def owns_gradient(self, parameter: nn.Parameter) -> bool:
         """Return True, because the vector never needs to take a gradient from `.grad`."""

@@ -23,6 +23,7 @@ from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params.checksum import combined_tensor_checksum
+from hpctrain.params.dtensor import local_shard
 from hpctrain.params.flat import FlatModel, all_finite
 from hpctrain.state import State
 from hpctrain.torch_compat import tensor_version
@@ -70,7 +71,7 @@ class GradientReducer(LoopExchange):
         hooks: The hooks on the model's optimizers.
 
     Attributes:
-        user_model: The script's model; `module` is the part of it that this rank holds.
+        user_model: The script's model.
         shard_comm: The ranks over which the model is sharded; None if it is not sharded.
 
     Raises:
@@ -96,7 +97,7 @@ class GradientReducer(LoopExchange):
                 "torch.autocast with bfloat16, which needs no scaler, or another exchange"
             )
         super().__init__(module, config, comm, hooks)
-        self.module = self.user_model = module
+        self.user_model = module
         self.optimizer = optimizer
         self.is_accumulating = False
         """True while there are local gradients that have not been reduced yet."""
@@ -130,7 +131,7 @@ class GradientReducer(LoopExchange):
         """The averaged gradients that the last reduction assigned to unbucketed parameters."""
         self.parameters: list[nn.Parameter] = []
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
-        self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node] = {}
+        self._grad_nodes: dict[nn.Parameter, torch.autograd.graph.Node | None] = {}
         self._order_observer: GradientOrderObserver | None = None
         self.register_grad_hooks(module.parameters())
         try:
@@ -228,7 +229,7 @@ class GradientReducer(LoopExchange):
             self._order_observer.agree(self._aux_comm)
         self._close_order_observer()
         if self._config.steps_late:
-            self._delayed = set(map(self._script_parameter, reached)) if finite else set()
+            self._delayed = reached if finite else set()
         if not finite:
             # Fill with NaN, so that a GradScaler or the check before the update sees the overflow.
             self.flat.grads_P.fill_(math.nan)
@@ -292,8 +293,7 @@ class GradientReducer(LoopExchange):
         super()._on_discard(parameters)
         trained = set(optimizer_params(self.optimizer))
         if self.is_accumulating:  # `zero_grad` cannot reach the gradients that are set aside
-            stash = self._stash.items()
-            self._stash = {p: g for p, g in stash if self._script_parameter(p) not in parameters}
+            self._stash = {p: g for p, g in self._stash.items() if p not in parameters}
             if parameters >= trained:
                 self._samples = 0
                 self._coordinator.forget_accumulated_samples()
@@ -322,8 +322,8 @@ class GradientReducer(LoopExchange):
 
         They are the flat gradient vector and the gradients of the parameters outside it.
         """
-        others = [grad_as_dense_real(p.grad) for p in self._unbucketed if p.grad is not None]
-        return [*self.flat.gradient_vectors, *others]
+        others = [local_shard(p.grad) for p in self._unbucketed if p.grad is not None]
+        return [*self.flat.gradient_vectors, *map(grad_as_dense_real, others)]
 
     def has_reduced_grads(self) -> bool:
         """Return True if any `.grad` still holds the result of the last all-reduce. Local."""
@@ -364,7 +364,7 @@ class GradientReducer(LoopExchange):
         parameters = [p for p in parameters if p not in self._grad_nodes]
         if not parameters:  # a resume has registered them
             return
-        present = set(self.module.parameters())
+        present = set(self.user_model.parameters())
         self.parameters = [p for p in self.parameters if p in present]
         self._grad_nodes = {p: node for p, node in self._grad_nodes.items() if p in present}
         self.register_grad_hooks(parameters)
@@ -410,10 +410,10 @@ class GradientReducer(LoopExchange):
         Complex parameters and those with sparse gradients are left out of the vector. Collective.
         """
         kinds = (nn.Embedding, nn.EmbeddingBag)
-        embeddings = [layer for layer in self.module.modules() if isinstance(layer, kinds)]
+        embeddings = [layer for layer in self.user_model.modules() if isinstance(layer, kinds)]
         self._sparse_params = {layer.weight for layer in embeddings if layer.sparse}
         real = [p for p in params if not p.is_complex() and p not in self._sparse_params]
-        self.flat = FlatModel(self.module, self._config.comes_last, real, allows_bfloat16=True)
+        self.flat = self._flatten(real)
         self.flat.agree_on_layout(self._aux_comm)
         for parameter in self.flat.parameters:
             parameter.grad = None
@@ -428,6 +428,9 @@ class GradientReducer(LoopExchange):
         """True if the exchange needs the mean's divisor during the pass, for its residual."""
         self._grad_version = self._grad_version_counter()
         self.enable_grad_sync()
+
+    def _flatten(self, parameters: list[nn.Parameter]) -> FlatModel:
+        return FlatModel(self.user_model, self._config.comes_last, parameters, allows_bfloat16=True)
 
     def _rebuild_grad_exchange(self, new: list[nn.Parameter]) -> None:
         """Rebuild the flat parameter vector and its gradient averaging with more parameters.
@@ -464,8 +467,9 @@ class GradientReducer(LoopExchange):
         with torch.no_grad():
             grads = {p: p.grad for p in self.parameters if p.grad is not None}
             modified = self._grad_version_counter() != self._grad_version
-            if grads:  # zero_grad() misses layers that were removed from the module
-                present = set(self.module.parameters())
+            # zero_grad() misses layers that were removed. FSDP2 has only swapped its shards out.
+            if grads and self.shard_comm is None:
+                present = set(self.user_model.parameters())
                 grads = {p: gradient for p, gradient in grads.items() if p in present}
             # zero_grad(set_to_none=False) leaves zero tensors in place of None.
             cleared = modified and have_zero_gradients(grads)

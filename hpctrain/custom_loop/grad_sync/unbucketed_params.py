@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 
 from hpctrain.params.complex_tensors import view_as_real_if_complex
+from hpctrain.params.dtensor import dtensor_like, is_dtensor, local_shard
 from hpctrain.transport.communicator import Communicator
 
 
@@ -15,11 +16,13 @@ def average_dense_grad(comm: Communicator, parameter: nn.Parameter, divisor: int
 
     A gradient of None counts as zero.
     """
-    total = torch.zeros(parameter.shape, dtype=_allreduce_dtype(parameter), device="cpu")
+    shard = local_shard(parameter)
+    total = torch.zeros(shard.shape, dtype=_allreduce_dtype(parameter), device="cpu")
     if parameter.grad is not None:
-        total.copy_(parameter.grad.detach())
+        total.copy_(local_shard(parameter.grad))
     comm.allreduce(view_as_real_if_complex(total).view(-1).numpy())
-    return total.div_(divisor).to(parameter)
+    mean = total.div_(divisor).to(shard)
+    return dtensor_like(parameter, mean) if is_dtensor(parameter) else mean
 
 
 def average_sparse_grad(comm: Communicator, parameter: nn.Parameter, divisor: int) -> Tensor:

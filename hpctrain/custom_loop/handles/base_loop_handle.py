@@ -7,7 +7,7 @@ import os
 import random
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary, WeakMethod
 
@@ -39,6 +39,7 @@ from hpctrain.errors import (
 )
 from hpctrain.host import exit_handlers
 from hpctrain.optimizer.weight_copies import moving_weight_copies
+from hpctrain.params.dtensor import skipping_hsdp_all_reduce
 from hpctrain.runs.run_options import RunOptions
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.failure_detection.abort import AbortAllRanksGuard
@@ -150,7 +151,7 @@ class LoopHandle:
     def _no_sync(self) -> AbstractContextManager[Any]:
         """Return a context in which backward passes accumulate without communication."""
         if self.model.ddp is None:
-            return nullcontext()
+            return skipping_hsdp_all_reduce(self.model.user_model)
         from hpctrain.custom_loop.ddp.comm_hook import keep_gradients_local
 
         return keep_gradients_local(self.model.ddp)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from hpctrain.custom_loop.core.collectives import broadcast_optimizer_state
 from hpctrain.custom_loop.core.method_arguments import RankGroups, list_ineffective_rules
 from hpctrain.custom_loop.core.multi_optimizer import unwrap_optimizers
-from hpctrain.custom_loop.grad_sync.fsdp import build_fsdp_communicators
+from hpctrain.custom_loop.fsdp.layout import build_fsdp_communicators
 from hpctrain.custom_loop.model.checkpointed_model import CheckpointedModel
 from hpctrain.custom_loop.replicas.synchronizer import ReplicaSynchronizer
 from hpctrain.errors import warn_user

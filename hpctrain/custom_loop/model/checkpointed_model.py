@@ -33,13 +33,6 @@ if TYPE_CHECKING:
     from hpctrain.sync.replica_layout import ReplicaLayout
 
 
-def fsdp2_modules(module: nn.Module) -> list[nn.Module]:
-    """Return all parts of a model to which `fully_shard` was applied. Local."""
-    # If the script has not imported FSDP, this is the empty tuple, of which nothing is an instance.
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
-    return [part for part in module.modules() if isinstance(part, kind)]
-
-
 def is_sharded(module: nn.Module) -> bool:
     """Return True if FSDP or tensor parallelism shards any part of a model. Local."""
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())

@@ -119,7 +119,7 @@ class LoopExchange(ABC):
     scale. If the loop discards the gradient of a parameter, its residual is rolled back.
 
     Args:
-        model: The model, or this rank's shards of it.
+        model: The model, which may be sharded.
         config: A configuration from `hpctrain.exchange` that yields gradients.
         comm: The ranks that hold the same parameters. Collective over them.
         hooks: The hooks on the model's optimizers.
@@ -147,15 +147,13 @@ class LoopExchange(ABC):
         self._has_custom_groups = scopes is not None and scopes.groups != "node"
         self._aux_comm = comm.duplicate()
         self._config = config
-        # The shards of a parameter differ by rank.
-        whole_parameters = list(map(self._script_parameter, model.parameters()))
-        self._is_bfloat16_model = _is_mostly_bfloat16(whole_parameters)
+        self._is_bfloat16_model = _is_mostly_bfloat16(model.parameters())
         """Fixed when the run begins, so that the gradients are rounded alike in all its jobs."""
         self._pool = LazyCollectivesPool(comm)
         """The pool outlives a rebuilt exchange, so that NCCL connects only once."""
         self._update_hooks = hooks
         self._bucket_sizing: BucketSizing | None = None
-        trained_shapes = (p.shape for p in whole_parameters if p.requires_grad)
+        trained_shapes = (p.shape for p in model.parameters() if p.requires_grad)
         self._node_defaults = NodeDefaults(
             shapes=trained_shapes, is_language_model=has_vocabulary_layer(model)
         )
@@ -281,10 +279,6 @@ class LoopExchange(ABC):
             self._rollback.release_snapshot()
             load_error_feedback(self.exchange, self.flat, residuals)
 
-    def _script_parameter(self, parameter: nn.Parameter) -> Tensor:
-        """Map a parameter of the flat vector to the matching parameter of the script's model."""
-        return parameter
-
     def _build_exchange(
         self,
         flat: FlatModel,
@@ -340,7 +334,7 @@ class LoopExchange(ABC):
             self.exchange: Exchange = adopt_exchange(
                 build_exchange(self._effective_config, context)
             )
-        self._positions = {self._script_parameter(p): i for i, p in enumerate(flat.parameters)}
+        self._positions = {p: i for i, p in enumerate(flat.parameters)}
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self.exchange.adam_rule is not None
@@ -351,7 +345,7 @@ class LoopExchange(ABC):
                 warn_user(f"warning: {decay}")
         self._described_allreduce: str = self.comm.algorithm
         if prints and self.comm.rank == 0 and self.comm.size > 1:
-            if caution := self._config.caution(flat.shapes):
+            if caution := self._config.caution(flat.whole_shapes):
                 warn_user(f"warning: {caution}")
             # Print the algorithm if the script's arguments do not reveal it: the device has changed
             # the backend, or custom groups are in use.

@@ -28,6 +28,12 @@ def has_adam_rule(state: State) -> bool:
     return state.counters.get("rule") == "adam"
 
 
+def list_compressed(flat: FlatModel, config: TopkSettings) -> list[int]:
+    """Return the positions of the parameters that top-k compresses, without empty shards."""
+    shapes = enumerate(zip(flat.shapes, flat.whole_shapes, strict=True))
+    return [i for i, (shape, whole) in shapes if shape.numel() and not config.comes_last(whole)]
+
+
 class _Snapshot(NamedTuple):
     """What a rollback restores, and the number of the step that it returns to."""
 
@@ -64,8 +70,7 @@ class AdamBookkeeping:
         """
         if config.gives == "update" or config.rule == "plain" or not config.feedback:
             return ""
-        shapes = enumerate(self._flat.shapes)
-        compressed = [i for i, shape in shapes if shape.numel() and not config.comes_last(shape)]
+        compressed = list_compressed(self._flat, config)
         # The rule gains little or nothing unless it can correct Adam's momentum, so it is enabled
         # only if the first moment of every compressed parameter is accessible.
         missing = [position for position in compressed if position not in positions]

@@ -85,9 +85,8 @@ class AdamRule:
         shapes = {i: (flat.slices[i].start, *as_matrix_shape(flat, i)) for i in positions}
         self.matrices = Matrices(shapes)
         self._matrices = self.matrices.by_position
-        self._tall = {
-            i for i, m in self._matrices.items() if m.height >= MIN_VOCABULARY_ASPECT * m.width
-        }
+        whole = {i: as_matrix_shape(flat, i, whole=True) for i in positions}
+        self._tall = {i for i, (m, n) in whole.items() if m >= MIN_VOCABULARY_ASPECT * n}
         self._factors_F = flat.grads_P.new_empty(self.matrices.n_lines)
         self.arrivals: Arrivals | None = None
         self._min_rates: dict[int, float] = {}
@@ -218,10 +217,14 @@ class AdamRule:
         return tensor.movedim(1, -1) if is_channels_last else tensor
 
 
-def as_matrix_shape(flat: FlatModel, position: int) -> tuple[int, int]:
-    """Return the rows and columns of a parameter that is viewed in the order of its memory."""
+def as_matrix_shape(flat: FlatModel, position: int, *, whole: bool = False) -> tuple[int, int]:
+    """Return the rows and columns of a parameter that is viewed in the order of its memory.
+
+    Of a sharded parameter, they are those of this rank's shard, unless `whole` is set.
+    """
+    shape = flat.whole_shapes[position] if whole else flat.shapes[position]
     # Leading dimensions of size 1, as in a position embedding, are skipped: with a single row, a
     # column would be a single element.
-    height = next((size for size in flat.shapes[position] if size > 1), 1)
-    region = flat.slices[position]  # a complex element has two entries
-    return height, (region.stop - region.start) // height
+    height = next((size for size in shape if size > 1), 1)
+    entries_per_element = 2 if flat.parameters[position].is_complex() else 1
+    return height, entries_per_element * shape.numel() // height

@@ -459,7 +459,7 @@ class GradientShards:
         layouts = []
         for bucket in buckets:
             # No bucket mixes small and large parameters, so checking its first one is enough.
-            is_small = config.comes_last(self._flat.shapes[bucket.parameters[0]])
+            is_small = config.comes_last(self._flat.whole_shapes[bucket.parameters[0]])
             is_dense = is_small or self.senders.count == 1 or config.sends_all
             shards = []
             for shard_id in range(n_shards):

@@ -17,7 +17,7 @@ factors use the bases of the step before. `compress/topk/low_rank_bases.py` has 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -30,11 +30,21 @@ from hpctrain.state import Placed, State
 _STATE_KEY = "low_rank_powers"
 
 
-def plan_bases(shapes: Mapping[int, tuple[int, int]], max_rank: int) -> BasesLayout:
-    """Return the layout for the compressed parameters' (rows, columns), given by their indices."""
-    ranks = choose_ranks(list(shapes.values()), max_rank)
-    with_ranks = zip(shapes.items(), ranks, strict=True)
-    return BasesLayout({position: (shape, rank) for (position, shape), rank in with_ranks if rank})
+def plan_bases(
+    shapes: Mapping[int, tuple[int, int]],
+    max_rank: int,
+    whole_shapes: Sequence[tuple[int, int]] = (),
+) -> BasesLayout:
+    """Return the layout for the compressed parameters' (rows, columns), given by their indices.
+
+    If those are shards, `whole_shapes` has the shapes of their matrices, which decide the ranks.
+    """
+    ranks = choose_ranks(whole_shapes or list(shapes.values()), max_rank)
+    places = {}
+    for (position, shape), rank in zip(shapes.items(), ranks, strict=True):
+        if rank:
+            places[position] = shape, min(rank, *shape)  # a shard may have only a few rows
+    return BasesLayout(places)
 
 
 class LowRankPart:

@@ -31,7 +31,7 @@ from hpctrain.exchange.bucket_pipeline import (
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
-from hpctrain.exchange.topk.adam_bookkeeping import AdamBookkeeping
+from hpctrain.exchange.topk.adam_bookkeeping import AdamBookkeeping, list_compressed
 from hpctrain.exchange.topk.adam_rule import as_matrix_shape
 from hpctrain.exchange.topk.bucket_bundles import BucketBundles
 from hpctrain.exchange.topk.dense_sums_gpu import GpuDenseSums, make_gpu_dense_sums
@@ -191,7 +191,7 @@ class TopkExchange(Exchange):
         reads_shifted_weights = context.may_perturb_parameters and self.gives == "update"
         self.starts_early = not (self._clips or reads_shifted_weights)
 
-        has_small = self._config.comes_last(flat.shapes[-1])
+        has_small = self._config.comes_last(flat.whole_shapes[-1])
         small_bucket = self._buckets[-1].index if has_small and not self._gpu_sums else None
         overlaps = self.starts_early and is_large
         collective = self._routing.collective
@@ -243,12 +243,11 @@ class TopkExchange(Exchange):
         """Return the low-rank part, or None if no matrix has one. Local."""
         if not config.low_rank:
             return None
-        shapes = {
-            position: as_matrix_shape(self._flat, position)
-            for position, shape in enumerate(self._flat.shapes)
-            if shape.numel() and not config.comes_last(shape)
-        }
-        layout = plan_bases(shapes, config.low_rank)
+        flat = self._flat
+        compressed = list_compressed(flat, config)
+        shapes = {i: as_matrix_shape(flat, i) for i in compressed}
+        whole_shapes = [as_matrix_shape(flat, i, whole=True) for i in compressed]
+        layout = plan_bases(shapes, config.low_rank, whole_shapes)
         if not layout.places:
             return None
         return LowRankPart(layout, self._flat.device, self._shards.kernels.matrices)
@@ -562,7 +561,7 @@ def _make_buckets(config: TopkSettings, context: ExchangeContext) -> Sequence[Gr
     """Cut the flat gradient into buckets, keeping the always dense parameters apart. Local."""
     flat = context.flat
     sizes = [region.stop - region.start for region in flat.slices]
-    always_dense = [config.comes_last(shape) for shape in flat.shapes]
+    always_dense = [config.comes_last(shape) for shape in flat.whole_shapes]
     itemsize = flat.grads_P.element_size()
     limit_bytes = context.bucket_sizing.limit_bytes("topk", flat.grads_P, config.bucket_mib)
     return make_topk_buckets(flat.names, sizes, always_dense, itemsize, limit_bytes)

@@ -15,6 +15,7 @@ import torch
 from hpctrain.errors import ConfigError, DataError
 from hpctrain.migrations.checkpoint import (
     CONTENT_TENSOR,
+    describe_sharded_exchanges,
     make_rank_layout,
     strip_wrappers,
     upgrade_checkpoint,
@@ -103,7 +104,7 @@ def load_checkpoint_states(
     """
     index = read_checkpoint_index(folder / STATE_FILE)
     initial = initial or {}
-    parts = {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
+    parts = _read_counters(index)
     same_size = size == index["size"]
     if not same_size:
         _check_resizable(folder, parts, index["size"], size)
@@ -265,13 +266,19 @@ def load_checkpoint_scalars(folder: Path) -> dict[str, State]:
         NewerFormatError: A newer hpctrain wrote the checkpoint.
     """
     index = read_checkpoint_index(folder / STATE_FILE)
-    parts = {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
+    parts = _read_counters(index)
     return upgrade_checkpoint(parts, index["format"])
 
 
 def read_state_version(folder: Path) -> int:
     """Return the format version of a verified checkpoint's state.json. Local."""
     return int(read_checkpoint_index(folder / STATE_FILE)["format"])
+
+
+def _read_counters(index: dict[str, Any]) -> dict[str, State]:
+    """Return the components of a checkpoint's state.json, without their tensors."""
+    describe_sharded_exchanges(index)
+    return {p: State(counters=_decode_json_scalars(c)) for p, c in index["parts"].items()}
 
 
 def _decode_json_scalars(content: dict[str, Any]) -> dict[str, Counter]:

@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from hpctrain import attach, share
-from hpctrain.custom_loop.grad_sync.fsdp import FsdpGradientReducer
+from hpctrain.custom_loop.fsdp.attach_reducer import FsdpGradientReducer
 from hpctrain.errors import UsageError
 from hpctrain.exchange import Delayed, Dense, PowerSgd, Quantize, Topk
 from hpctrain.transport.threads import RankError, run_threads

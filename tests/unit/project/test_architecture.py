@@ -70,8 +70,8 @@ SECTIONS = ["data", "exchange", "sync", "batch", "models", "regularize", "optimi
 
 LOOP_LAYERS = [
     *("track", "reconcile", "attach"),
-    *("handles", "ddp", "grad_sync", "checks", "resume", "variables", "batch_size", "loader"),
-    *("model", "replicas", "updates", "core"),
+    *("handles", "fsdp", "ddp", "grad_sync", "checks", "resume", "variables", "batch_size"),
+    *("loader", "model", "replicas", "updates", "core"),
 ]
 """The same inside `custom_loop/`: its entry points, and then its subpackages."""
 

@@ -109,10 +109,8 @@ def test_the_wrappers_of_private_tensor_apis_work():
 
 
 def test_the_wrappers_of_private_module_apis_work():
-    layer, alias = nn.Linear(2, 2, bias=False), nn.Module()
-    compat.share_module_buffers(layer, alias)
+    layer = nn.Linear(2, 2, bias=False)
     layer.register_buffer("cache", torch.ones(1), persistent=False)
-    assert (alias.cache is layer.cache, alias.state_dict()) == (True, {})
     assert compat.parameter_dict(layer).keys() == {"weight", "bias"}
     assert compat.buffer_dict(layer).keys() == compat.non_persistent_buffers(layer) == {"cache"}
     assert compat.child_dict(checkpoint_wrapper(layer)) == {compat.CHECKPOINT_WRAPPER_CHILD: layer}
