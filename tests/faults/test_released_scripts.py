@@ -10,10 +10,12 @@ import shutil
 from importlib.metadata import version
 
 import pytest
+import torch
 
 from tests.faults.conftest import Jobs
 from tests.released import first_step, restored
 from tests.released.arithmetic import rounds_alike
+from tests.support.recorded import lines
 from tests.support.stored_runs import RELEASED, stored_path
 
 RELEASES = {
@@ -98,4 +100,31 @@ def test_a_script_with_slice_leaders_keeps_its_residuals_and_bases(jobs: Jobs, d
         assert len(found) == len(expected)
         assert found[:2] == pytest.approx(expected[:2], rel=1e-3)
         if device == "cpu" and rounds_alike(release):
+            assert found == expected
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "variables",
+        *(pytest.param(name, marks=pytest.mark.frameworks(*LIBRARIES[name])) for name in LIBRARIES),
+    ],
+)
+def test_untracked_variables_attributes_schedulers_and_averages_come_back(jobs: Jobs, name):
+    release = json.loads((RELEASED / "0.13.0/expected.json").read_text())
+    results = release["scripts"][name]["results"]
+    run = shutil.copytree(stored_path("0.13.0") / name, jobs.folder / "run")
+    shutil.copy(stored_path("0.13.0/inputs/script.py"), jobs.folder)
+    job = jobs.command(len(results), "run", "--ddp", "--out", str(run), "script.py", name)
+    assert job.wait() == 0, job.text()
+    assert restored.NOTICE not in job.text()
+    # A run that began anew would give the same results, and log its first steps a second time.
+    resumed_steps = [line["step"] for line in lines(run) if line["attempt"] == 2]
+    assert min(resumed_steps) > release["scripts"][name]["stopped"]
+    libraries = LIBRARIES.get(name, [])
+    same_libraries = all(version(item) == release["libraries"][item] for item in libraries)
+    for rank, expected in enumerate(results):
+        found = json.loads((jobs.folder / f"result.{rank}.json").read_text())
+        torch.testing.assert_close(found, expected, rtol=1e-3, atol=0)
+        if same_libraries and rounds_alike(release):
             assert found == expected
