@@ -43,6 +43,7 @@ _RESUBMIT = "submit the script again to resume"
 _FAILURE_NAMES = {
     "device": "a GPU error",
     "gpu": "an error of a GPU kernel",
+    "call": "a refused CUDA call",
     "io": "an I/O error",
     "memory": "an out-of-memory error",
     "nan": "inf or NaN",
@@ -144,7 +145,8 @@ def decide(attempt: Attempt, limits: Limits, history: History) -> Decision:
         unfit = _find_unfit_nodes(attempt, history, blamed=())
         return Decision("requeue", code, f"{reason}, so a later job tries", history, nodes=unfit)
     suspects = _find_reporting_nodes(attempt, "gpu")
-    if may_retry and suspects and attempt.healthy_nodes is None and not attempt.interruption:
+    is_unclear = suspects or _find_reporting_nodes(attempt, "call")
+    if may_retry and is_unclear and attempt.healthy_nodes is None and not attempt.interruption:
         return Decision("probe", code, "", history)  # its result tells the node from the program
 
     reason = _explain_permanent_failure(attempt, code, limits, history)
@@ -326,7 +328,7 @@ def _explain_permanent_failure(
         return f"{cause.origin} is permanent"
     if not limits.retry_errors:
         return f"{cause.origin}, and the job has --no-retry-errors"
-    if cause.kind == "gpu" and _is_explained_by_node(attempt, history):
+    if cause.kind in ("gpu", "call") and _is_explained_by_node(attempt, history):
         return ""
     for report in _list_repeatable_errors(attempt):
         name = _name_error(report)
@@ -361,7 +363,7 @@ def _may_need_all_nodes(attempt: Attempt, limits: Limits) -> bool:
 def _list_repeatable_errors(attempt: Attempt) -> list[FailureReport]:
     """Return the reports of errors that may be the program's own, whichever ranks raised them."""
     cause = find_cause(attempt)
-    if cause is None or cause.kind not in ("gpu", "memory", "nan", "error"):
+    if cause is None or cause.kind not in ("gpu", "call", "memory", "nan", "error"):
         return []
     reports = [report for report in attempt.reports if report.kind == cause.kind]
     if cause.kind == "error":

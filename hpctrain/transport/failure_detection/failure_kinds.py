@@ -13,12 +13,14 @@ from hpctrain import errors
 from hpctrain.transport.failure_detection.peer_failure_detection import is_peer_failure
 
 FailureKind = Literal[
-    "device", "gpu", "io", "later", "permanent", "memory", "nan", "error", "exit", "lost", "crash"
-]
+    "device", "gpu", "call", "io", "later", "permanent", "memory", "nan", "error", "exit", "lost",
+    "crash",
+]  # fmt: skip
 """The kinds of failure. If the ranks report several, the earliest in this list is the cause.
 
 - device: This rank's own GPU has failed, is busy or is missing.
 - gpu: A GPU's kernel or library has failed, which the program or the device may have caused.
+- call: CUDA has refused a call. That is the program's fault, unless the node fails its probe.
 - io: A file system or a connection has failed.
 - later: Only a later job may succeed, because the quota is full or the GPUs are of mixed models.
 - permanent: Wrong usage or settings, changed data, `sys.exit` in training, or a repeated stall.
@@ -50,6 +52,11 @@ _GPU_MISUSE = re.compile(
     r"|_STATUS_(INVALID_VALUE|NOT_SUPPORTED|BAD_PARAM)|driver version is insufficient"
 )
 """GPU errors that the program or its installation causes, and that say nothing about the node."""
+_REFUSED_CALL = re.compile(
+    r"\bcaptur(e|ed|ing)\b|initialization error|invalid (device (ordinal|context)|resource handle)"
+    r"|unsupported toolchain|PTX JIT|kernel image is invalid|symbol not found|peer access"
+    r"|insufficient resources|operation not (supported|permitted)|(already|not) (mapped|registered)"
+)
 _KERNEL_ERROR = re.compile(
     r"launch failure|illegal (memory access|instruction)|misaligned address|unhandled \w+ error"
     r"|(BLAS|CUDNN)_STATUS_|HSA_STATUS_ERROR_MEMORY"
@@ -68,6 +75,8 @@ def classify_failure(error: BaseException) -> FailureKind:
         # All ranks raise a copy of rank 0's error, which says nothing about their own nodes.
         if any(isinstance(link, errors.RankZeroError) for link in chain):
             return "lost"
+        if _REFUSED_CALL.search(text) and not re.search("uncorrectable|GetDeviceCount", text):
+            return "call"
         return "gpu" if _KERNEL_ERROR.search(text) and "uncorrectable" not in text else "device"
     if isinstance(error, errors.TransientIOError | errors.WriteTimeoutError):
         return "io"
@@ -98,7 +107,7 @@ def is_hidden_by_exit(error: BaseException) -> bool:
     itself, or one that stands for an exit code, as Click's do, leads to a deliberate exit.
     """
     kind = classify_failure(error)
-    if kind in ("device", "gpu", "io", "later", "lost"):
+    if kind in ("device", "gpu", "call", "io", "later", "lost"):
         return True
     trace = error.__traceback__  # a traceback begins at the frame that caught the exception
     is_caught_by_script = trace and trace.tb_frame.f_globals.get("__name__") == "__main__"

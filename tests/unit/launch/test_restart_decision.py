@@ -21,6 +21,7 @@ LIMITS = Limits(
 BUG = FailureReport("error", 70, "n2", 40, "KeyError in train.py:7")
 GPU = FailureReport("device", 71, "n2.site.example", 40, "RuntimeError in train.py:9")
 KERNEL = FailureReport("gpu", 70, "n2", 40, "AcceleratorError in linear.py:1")
+CALL = FailureReport("call", 70, "n2", 40, "AcceleratorError in graphs.py:1")
 DISK = FailureReport("io", 71, "n2", None, "OSError in data.py:3")
 NAN = FailureReport("nan", 70, "n1", 40, "NonFinite in checkpointer.py:1")
 MEMORY = FailureReport("memory", 70, "n2", 40, "OutOfMemoryError in linear.py:1")
@@ -356,3 +357,29 @@ def test_mixed_gpus_and_a_full_disk_return_to_the_queue_up_to_max_failures(repor
 def test_a_folder_that_cannot_be_written_for_another_reason_ends_the_job():
     refusal = FailureReport("permanent", 73, "n1", None, "WriteError in run_folder.py:1")
     assert Job().fail(refusal, has_trained=True) == Job().fail(launcher_code=73) == "exit"
+
+
+@pytest.mark.parametrize("nodes", [1, 4])
+@pytest.mark.parametrize("step", [None, 40])
+def test_a_refused_cuda_call_that_recurs_ends_the_job_on_its_nodes(nodes, step):
+    job = Job(nodes=nodes, min_nodes=nodes)
+    report = replace(CALL, host="n1", step=step)
+    assert job.fail(report) == "restart"
+    assert job.fail(report) == "exit"
+    assert "a refused CUDA call recurred" in job.last.reason
+    assert not job.history.node_failures
+
+
+def test_refused_cuda_calls_in_different_steps_do_not_count_against_a_healthy_node():
+    job = Job()
+    for saved in (0, 100, 200):
+        assert job.fail(replace(CALL, step=saved + 40), saved=saved) == "restart"
+    assert not job.history.node_failures
+
+
+@pytest.mark.parametrize("nodes", [1, 4])
+def test_a_refused_cuda_call_excludes_a_node_that_fails_its_probe(nodes):
+    job = Job(nodes=nodes, min_nodes=nodes)
+    report = replace(CALL, host="n1", step=None)
+    assert job.fail(report, healthy=NODES[1:], allocated_nodes=NODES[:nodes]) == "requeue"
+    assert job.last.nodes == ["n1"]
