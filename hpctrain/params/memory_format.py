@@ -13,6 +13,9 @@ import torch
 from torch import Tensor, nn
 
 _log = logging.getLogger(__name__)
+_TRIAL_SIDE = 128
+_MAX_TRIAL_PIXELS = 300 * 300
+"""The trial runs on the host, so it crops images. Up to this size, a model may need them whole."""
 
 
 class ChannelsLast(nn.Module):
@@ -37,15 +40,21 @@ def prefer_channels_last(module: nn.Module, image_shape: tuple[int, ...]) -> Non
     """
     if len(image_shape) != 3 or not any(isinstance(m, nn.BatchNorm2d) for m in module.modules()):
         return
-    try:
-        trial = _convert_convolutions(copy.deepcopy(module).cpu().float())
-        for is_training in (False, True):
-            outputs = trial.train(is_training)(torch.zeros(2, *image_shape))
-        getattr(outputs, "logits", outputs).sum().backward()
-    except Exception as error:  # a user's model may raise anything
-        _log.info("the model keeps its memory format, since channels-last gives %r", error)
-    else:
-        _convert_convolutions(module)
+    channels, height, width = image_shape
+    shapes = [(channels, min(height, _TRIAL_SIDE), min(width, _TRIAL_SIDE))]
+    if max(height, width) > _TRIAL_SIDE and height * width <= _MAX_TRIAL_PIXELS:
+        shapes.append((channels, height, width))
+    for shape in shapes:
+        try:
+            trial = _convert_convolutions(copy.deepcopy(module).cpu().float())
+            trial.eval()(torch.zeros(2, *shape))  # its graph is freed before the next pass
+            outputs = trial.train()(torch.zeros(2, *shape))
+            getattr(outputs, "logits", outputs).sum().backward()
+        except Exception as error:  # a user's model may raise anything
+            _log.info("channels-last fails for images of the shape %s: %r", shape, error)
+        else:
+            _convert_convolutions(module)
+            return
 
 
 def _convert_convolutions(module: nn.Module) -> nn.Module:
