@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache, partial
 from typing import Any, Literal
 
 import numpy as np
@@ -15,6 +17,15 @@ from hpctrain.control.cpu_affinity import find_cpu_affinity
 from hpctrain.errors import BackendError, ConfigError, MissingGpuError, MixedGpusError, warn_user
 from hpctrain.transport import gpu_assignment
 from hpctrain.transport.communicator import Communicator
+
+# These operations have no kernels for bfloat16, and only the CPU's autocast widens their inputs.
+_LINALG = """cholesky cholesky_ex cond det eig eigh eigvals eigvalsh householder_product inv inv_ex
+ldl_factor ldl_factor_ex ldl_solve lstsq lu lu_factor lu_factor_ex lu_solve matrix_rank pinv qr
+slogdet solve solve_ex solve_triangular svd svdvals tensorinv tensorsolve"""
+_OTHERS = """cholesky_inverse cholesky_solve complex det geqrf inverse istft logdet lu_solve
+nanquantile ormqr pinverse polar quantile slogdet stft view_as_complex"""
+_FFTS = [f"fft_{name}" for name in torch.fft.__all__ if name.endswith(("fft", "fft2", "fftn"))]
+_registering = threading.Lock()  # ranks may be threads
 
 
 def choose_device(
@@ -158,6 +169,30 @@ def apply_tf32_and_determinism(
         torch.set_deterministic_debug_mode(deterministic)
         torch.set_num_threads(threads)
         torch.backends.cudnn.benchmark = autotunes
+
+
+def autocast_to_bfloat16(device_type: str) -> torch.autocast:
+    """Return the context for mixed precision, in which FFTs and `linalg` get float32. Local."""
+    if device_type == "cuda":
+        with _registering:
+            _register_kernels()
+    return torch.autocast(device_type, torch.bfloat16)
+
+
+@cache  # The kernels last as long as their library. Unlike a mode, they act in recomputed layers.
+def _register_kernels() -> torch.library.Library:
+    library = torch.library.Library("aten", "IMPL")
+    for name in [*_FFTS, *(f"linalg_{name}" for name in _LINALG.split()), *_OTHERS.split()]:
+        packet = getattr(torch.ops.aten, name)
+        for operation in (getattr(packet, overload) for overload in packet.overloads()):
+            library.impl(operation, partial(_call_widened, operation), "AutocastCUDA")
+    return library
+
+
+def _call_widened(operation: Any, *arguments: Any, **options: Any) -> Any:
+    widened = [x.float() if getattr(x, "dtype", None) == torch.bfloat16 else x for x in arguments]
+    with torch.autocast("cuda", enabled=False):
+        return operation(*widened, **options)
 
 
 @contextmanager

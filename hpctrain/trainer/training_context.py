@@ -30,7 +30,7 @@ from hpctrain.config.run_config import Run
 from hpctrain.config.secrets import config_to_public_toml
 from hpctrain.control.anomaly_monitor import AnomalyMonitor
 from hpctrain.control.control_plane import ControlPlane
-from hpctrain.control.device_setup import check_same_gpu_model
+from hpctrain.control.device_setup import autocast_to_bfloat16, check_same_gpu_model
 from hpctrain.control.rng_state import RngState
 from hpctrain.control.run_manager import RunManager
 from hpctrain.data.fingerprint import fingerprint_data
@@ -233,7 +233,7 @@ class TrainingContext:
         """Return a bfloat16 autocast context if the run uses mixed precision. Local."""
         if self.config.train.precision_on(self.device.type) != "bfloat16":
             return contextlib.nullcontext()
-        return torch.autocast(self.device.type, torch.bfloat16)
+        return autocast_to_bfloat16(self.device.type)
 
     @contextlib.contextmanager
     def preserve_rng_and_buffers(self) -> Iterator[None]:

@@ -28,7 +28,7 @@ from hpctrain.analysis.predict.trained_model import (
 )
 from hpctrain.atomic_file import replace_atomically
 from hpctrain.config.loader import load_config
-from hpctrain.control.device_setup import apply_tf32
+from hpctrain.control.device_setup import apply_tf32, autocast_to_bfloat16
 from hpctrain.data.config import ImageFolder, ItemSource, NamedColumns, TextTable
 from hpctrain.errors import DataError, UsageError
 from hpctrain.models.loss import call_no_grad_if_possible, cast_inputs, to_original_units
@@ -184,7 +184,7 @@ def _predict_batches(
     for batch in batches:
         if batch.keys:
             is_empty = False
-            autocast = torch.autocast(device, torch.bfloat16) if is_mixed else nullcontext()
+            autocast = autocast_to_bfloat16(device) if is_mixed else nullcontext()
             with apply_tf32(precision), autocast:
                 values, probabilities = _predict(model, batch, device, texts)
             if batch.arrays and batch.unusable:
