@@ -101,13 +101,11 @@ class KernelFolder:
 class KernelStore:
     """The two folders of compiled kernels, as one process uses them."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "numba") -> None:
         # The host's name keeps the nodes apart at sites where TMPDIR is on a shared file system.
-        node_name = f"numba-on-{socket.gethostname()}"
+        node_name = f"{name}-on-{socket.gethostname()}"
         self.node = KernelFolder(lambda: make_private_dir(node_cache_dir(os.environ), node_name))
-        self.lasting = KernelFolder(
-            lambda: make_private_dir(lasting_cache_dir(os.environ), "numba")
-        )
+        self.lasting = KernelFolder(lambda: make_private_dir(lasting_cache_dir(os.environ), name))
         self._has_warned = False
 
     def read_or_compile(self, name: str, compile_kernel: Callable[[], bytes]) -> bytes:
@@ -131,12 +129,13 @@ class KernelStore:
             if kept:
                 return code
             if not is_on_node:  # the waiting ranks may then find it in the lasting folder
-                self._keep_for_later_jobs(name, code)
+                self.keep_for_later_jobs(name, code)
                 return code
-        self._keep_for_later_jobs(name, code)
+        self.keep_for_later_jobs(name, code)
         return code
 
-    def _keep_for_later_jobs(self, name: str, code: bytes) -> None:
+    def keep_for_later_jobs(self, name: str, code: bytes) -> None:
+        """Write a file to the lasting folder, and warn once if that fails. Local."""
         if self.lasting.write(name, code) or self._has_warned:
             return
         self._has_warned = True
