@@ -17,6 +17,7 @@ rank overwrites it too early: its next messages depend on the next gradients of 
 from __future__ import annotations
 
 import math
+import mmap
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -45,7 +46,7 @@ from hpctrain.exchange.topk.sparse_collective import SparseCollective
 from hpctrain.optimizer import AdamW
 from hpctrain.state import shard_bounds
 from hpctrain.transport.communicator import Communicator, SharedMemoryWindow
-from hpctrain.transport.pinned_memory import lasting_host_buffer, pin_in_place
+from hpctrain.transport.pinned_memory import pin_in_place
 from hpctrain.transport.routes import Route
 
 if TYPE_CHECKING:
@@ -89,18 +90,16 @@ class NodeSharedMemory:
 
     def __init__(self, comm: Communicator, nbytes: int, gpu: torch.device | None) -> None:
         self._window: SharedMemoryWindow | None = None
-        self._unpin: Callable[[], object] = lambda: None
         if comm.size > 1:
             self._window = comm.window(nbytes)
             self.slices = list(self._window.slices)
             self.slices[comm.rank][:] = 0
             self.fence()
-            if gpu:
-                self._unpin = pin_in_place(self.slices[0], self, gpu)
-        elif gpu:
-            self.slices = [lasting_host_buffer([nbytes], torch.uint8, gpu).zero_().numpy()]
+        elif gpu:  # pinning needs pages of its own
+            self.slices = [np.frombuffer(mmap.mmap(-1, nbytes), np.uint8)]
         else:
             self.slices = [np.zeros(nbytes, np.uint8)]
+        self._unpin = pin_in_place(self.slices[0], self, gpu) if gpu else lambda: None
 
     def fence(self) -> None:
         """Barrier after which all ranks of the sender see each other's writes. Collective."""

@@ -121,11 +121,10 @@ def test_the_gpu_reads_the_last_messages_where_they_have_arrived(node_of, monkey
             comm.barrier()  # ranks that are threads would unpin each other's memory
 
     monkeypatch.setattr(kernels, "_stack", note_upload)
-    monkeypatch.setattr(pinned_memory, "_MIN_EXACT_BYTES", 0)
     with one_gpu(monkeypatch):
         with_nccl(monkeypatch)
         run_threads(len(node_of), program, node_of=node_of)
-        assert len(node_of) == 2 or not REGISTERED  # shared memory is unpinned before it is freed
+        assert not REGISTERED  # the memory is unpinned before it is freed
     assert uploads
     assert all(uploads)
 
