@@ -7,10 +7,9 @@ import queue
 import time
 from collections import deque
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from enum import Enum, auto
 from threading import Event, Thread
-from typing import NamedTuple
 
 import torch
 
@@ -23,6 +22,8 @@ BucketTask = Iterator[AsyncOpHandle]
 """One bucket's exchange, as a generator that yields each handle it must wait for. The code between
 two yields is a phase.
 """
+_Submitted = tuple[int, BucketTask, "torch.cuda.Event | None"]
+"""A bucket's index and its task, with the event that follows its gradient on a GPU."""
 
 MIN_THREADED_PARAMS = 1 << 18
 """Minimum model size for a background thread; below it, the thread costs more than it hides."""
@@ -34,14 +35,6 @@ def make_exchange_stream(device: torch.device) -> torch.cuda.Stream | None:
     """Return a new stream for an exchange on a GPU, and None on a CPU."""
     # The network waits for the exchange's short kernels, so they go before the backward pass's.
     return torch.cuda.Stream(device, priority=-1) if device.type == "cuda" else None
-
-
-class _Submitted(NamedTuple):
-    """A task that has not begun, with the event that follows its gradient on a GPU."""
-
-    bucket: int
-    task: BucketTask
-    ready: torch.cuda.Event | None
 
 
 class _Command(Enum):
@@ -95,7 +88,7 @@ class BucketPipeline:
     Args:
         threaded: Run the tasks in a background thread; otherwise they all run in `finish`.
         device: The device of the gradients.
-        stream: The tasks' CUDA stream, from `make_exchange_stream`.
+        stream: The tasks' CUDA stream; by default they get one of their own.
     """
 
     def __init__(
@@ -109,7 +102,7 @@ class BucketPipeline:
         """Index of the oldest unfinished bucket, or -1."""
         self._device = device
         self._on_gpu = device is not None and device.type == "cuda"
-        self._stream = stream
+        self._stream = stream or (make_exchange_stream(device) if device else None)
         self._is_thread_busy = False
         """True if the background thread has got a task since the last `finish`."""
         self.sequential = False
@@ -134,7 +127,7 @@ class BucketPipeline:
 
     def start(self, index: int, task: BucketTask, *, after_backward: bool = False) -> None:
         """Submit a bucket's task without waiting. With `after_backward`, `finish` follows soon."""
-        submitted = _Submitted(index, task, self._record_event())
+        submitted = index, task, self._record_event()
         # After the backward pass, waking an idle thread would only add a delay on a CPU.
         prefers_thread = self._is_thread_busy or self._on_gpu or not after_backward
         if self._thread and not self.sequential and prefers_thread:
@@ -159,7 +152,7 @@ class BucketPipeline:
             if self._error is not None:
                 raise self._error
         else:
-            with self._use_stream():
+            with torch.cuda.stream(self._stream) if self._stream else nullcontext():
                 self._run_deferred_tasks()
                 self._drained_on_gpu = self._record_event()
         self._wait_for_event(self._drained_on_gpu)
@@ -174,24 +167,20 @@ class BucketPipeline:
             self._thread = None
 
     def _run_deferred_tasks(self) -> None:
-        for submitted in self._deferred:
+        for index, task, ready in self._deferred:
             began = time.perf_counter()
-            self._start_task(submitted)
+            self._start_task(index, task, ready)
             if self.sequential:
                 self._wait_for_all_tasks()
-                self.task_seconds[submitted.bucket] = time.perf_counter() - began
+                self.task_seconds[index] = time.perf_counter() - began
         self._deferred.clear()
         self._wait_for_all_tasks()
 
     def _run_thread(self) -> None:
         if self._on_gpu:
             torch.cuda.set_device(self._device)  # a new thread starts on GPU 0
-        with self._use_stream():
+        with torch.cuda.stream(self._stream) if self._stream else nullcontext():
             self._thread_loop()
-
-    def _use_stream(self) -> AbstractContextManager[object]:
-        # Even for None, `torch.cuda.stream` would open a context on a GPU.
-        return nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
 
     def _thread_loop(self) -> None:
         """Run the background thread, which starts and polls the gradient buckets' communication."""
@@ -236,20 +225,16 @@ class BucketPipeline:
             torch.cuda.current_stream(self._device).wait_event(event)
 
     def _start_due_tasks(self) -> bool:
-        """Begin the held tasks that would delay no earlier one, and return True if there were any.
-
-        Afterward, tasks are held only if others are active.
-        """
+        """Begin the held tasks that would delay no earlier one, and say if there were any."""
         n_held = len(self._held)
         while self._held:
-            ready = self._held[0].ready
+            _, _, ready = self._held[0]
             if self._active and ready is not None and not ready.query():
                 break
-            self._start_task(self._held.popleft())
+            self._start_task(*self._held.popleft())
         return len(self._held) < n_held
 
-    def _start_task(self, submitted: _Submitted) -> None:
-        index, task, ready = submitted
+    def _start_task(self, index: int, task: BucketTask, ready: torch.cuda.Event | None) -> None:
         self._wait_for_event(ready)
         # The task's first phase runs below and may block, so set the awaited index first.
         self.awaited_bucket_index = self._active[0].index if self._active else index

@@ -39,11 +39,7 @@ from hpctrain.compress.int4.fused import choose_int4_codec
 from hpctrain.compress.int4.levels import CHUNK
 from hpctrain.compress.int4.slices import Slices
 from hpctrain.compress.residual_buffers import ResidualBuffers
-from hpctrain.exchange.bucket_pipeline import (
-    MIN_THREADED_PARAMS,
-    BucketPipeline,
-    make_exchange_stream,
-)
+from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline
 from hpctrain.exchange.buckets import GradientBucket
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.compressed_base import check_float32_model, copy_checkpoint_into_state
@@ -240,9 +236,7 @@ class QuantizedReducer(QuantizationResidual):
         self._mailboxes: dict[tuple[int, int, int], Tensor] = {}
         """The memory for the messages, by bucket, part of the bucket, and bits per element."""
         threaded = flat.n_params >= MIN_THREADED_PARAMS and self._comm.any_thread
-        device = flat.grads_P.device
-        stream = make_exchange_stream(device)
-        self._pipeline = BucketPipeline(threaded=threaded, device=device, stream=stream)
+        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         self._in_flight = False
         description = " or ".join(f"{bits} ({c.kernel})" for bits, c in self._codecs.items())
         self.algorithm = f"{description} bits per element, all-to-all and all-gather"

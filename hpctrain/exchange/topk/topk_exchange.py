@@ -22,12 +22,7 @@ from hpctrain.compress.topk.sparse_vector import SparseVector
 from hpctrain.errors import ConfigError
 from hpctrain.exchange.base import Exchange
 from hpctrain.exchange.bucket_hooks import ReadyBuckets
-from hpctrain.exchange.bucket_pipeline import (
-    MIN_THREADED_PARAMS,
-    BucketPipeline,
-    BucketTask,
-    make_exchange_stream,
-)
+from hpctrain.exchange.bucket_pipeline import MIN_THREADED_PARAMS, BucketPipeline, BucketTask
 from hpctrain.exchange.buckets import GradientBucket, make_topk_buckets
 from hpctrain.exchange.build_context import ExchangeContext
 from hpctrain.exchange.senders import Senders
@@ -171,11 +166,8 @@ class TopkExchange(Exchange):
         """Set up how gradients arrive, and how their communication overlaps backward. Local."""
         flat = context.flat
         is_large = flat.n_params >= MIN_THREADED_PARAMS
-        self._pipeline = BucketPipeline(
-            threaded=is_large and context.comm.any_thread,
-            device=flat.grads_P.device,
-            stream=make_exchange_stream(flat.grads_P.device),
-        )
+        threaded = is_large and context.comm.any_thread
+        self._pipeline = BucketPipeline(threaded=threaded, device=flat.grads_P.device)
         # Horovod needs the index order. A node of one rank has no Horovod, but must follow it too.
         any_order = (
             self._config.dense_backend != "horovod" or self._senders.count == self._comm.size

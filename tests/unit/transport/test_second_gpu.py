@@ -40,6 +40,7 @@ def cuda(monkeypatch):
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: setattr(state, "device", device))
     monkeypatch.setattr(torch.cuda, "current_stream", current_stream)
     monkeypatch.setattr(torch.cuda, "Event", Event)
+    monkeypatch.setattr(torch.cuda, "Stream", lambda device, priority: None)
 
 
 def test_a_host_copy_records_its_event_on_the_stream_of_the_source_gpu(monkeypatch):

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from hpctrain.exchange.bucket_pipeline import BucketPipeline, make_exchange_stream
+from hpctrain.exchange.bucket_pipeline import BucketPipeline
 from hpctrain.transport import nccl_reducer
 from hpctrain.transport.pinned_memory import download
 from hpctrain.transport.threads import run_threads
@@ -119,8 +119,7 @@ def test_a_later_hop_does_not_queue_behind_a_later_gradient(gpu, monkeypatch):
     backward = gpu.stream
     before = backward.clock[backward]
     awaited = []
-    stream = make_exchange_stream(GPU)
-    with closing(BucketPipeline(threaded=True, device=GPU, stream=stream)) as pipeline:
+    with closing(BucketPipeline(threaded=True, device=GPU)) as pipeline:
         for bucket in range(3):
             pipeline.start(bucket, send_twice(torch.ones(2, device=GPU)))
         pipeline.finish()
@@ -141,8 +140,7 @@ def test_a_task_whose_gradient_is_there_begins_beside_an_unfinished_one():
         yield from wait_for_the_second()
 
     order = []
-    stream = make_exchange_stream(GPU)
-    with closing(BucketPipeline(threaded=True, device=GPU, stream=stream)) as pipeline:
+    with closing(BucketPipeline(threaded=True, device=GPU)) as pipeline:
         pipeline.start(0, first())
         pipeline.start(1, second())
         pipeline.finish()
