@@ -443,9 +443,9 @@ fsdp2_requires_all_reduce = attrgetter("all_reduce_grads")
 
 def fsdp2_groups(units: Iterable[Any]) -> list[Any]:
     """Return the `FSDPParamGroup`s of modules to which `fully_shard` was applied."""
-    groups = []
+    groups: list[Any] = []
     for state in dict.fromkeys(unit._get_fsdp_state() for unit in units):
-        has_several = hasattr(state, "_fsdp_param_groups")  # older releases have at most one
+        has_several = hasattr(state, "_fsdp_param_groups")  # torch 2.6 has at most one
         groups += state._fsdp_param_groups if has_several else [state._fsdp_param_group]
     return [group for group in groups if group is not None]
 

@@ -18,7 +18,6 @@ from hpctrain.data.spec import DataSets, Samples, Spec
 from hpctrain.models.loss import per_sample_loss
 from hpctrain.optimizer.base import NoOpOptimizer, Optimizer
 from hpctrain.params.flat import FlatModel
-from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.state import shard_bounds
 from hpctrain.sync.config import (
     Average,
@@ -107,7 +106,7 @@ def build_sync_rules(
     replicas: ReplicaLayout,
     comm: Communicator,
     pool: CollectivesPool,
-    flat: FlatModel | FsdpShards,
+    flat: FlatModel,
     optimizer: Optimizer | NoOpOptimizer,
     make_context: Callable[..., RuleContext],
     make_probe: Callable[[int], Callable[[], tuple[float, int]]] | None = None,

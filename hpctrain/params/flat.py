@@ -126,7 +126,7 @@ class FlatModel:
             named = [(name, p) for name, p in named if id(p) in held_ids]
         if held is None and not named:
             raise ConfigError("the model has no trainable parameter (requires_grad) to train")
-        _check_dtype_and_device(named, allows_complex, allows_bfloat16)
+        self._check_parameters(named, allows_bfloat16)
         self._saved_places = {name: place for place, name in enumerate(order)}
         named.sort(key=lambda item: self._saved_place(item[0]))
         # Record the order before the sorts below, which a resumed run repeats for its exchange.
@@ -169,6 +169,11 @@ class FlatModel:
         if self._separate_storages and torch_compat.is_dynamo_imported():
             torch.compiler.reset()  # code compiled earlier assumes the old storage offsets
         self._move_into_vectors()
+
+    def _check_parameters(
+        self, named: list[tuple[str, nn.Parameter]], allows_bfloat16: bool
+    ) -> None:
+        _check_dtype_and_device(named, self.allows_complex, allows_bfloat16)
 
     def _whole_shape(self, parameter: nn.Parameter) -> torch.Size:
         return parameter.shape
@@ -607,23 +612,16 @@ class FlatModel:
 
 
 class FedFlatModel(FlatModel):
-    """A `FlatModel` whose gradients come from DDP or FSDP2, and not from autograd. Local.
+    """A `FlatModel` whose gradients come from DDP or FSDP2, and not from autograd. Local."""
 
-    Attributes:
-        positions: The index of each parameter in `parameters`.
-    """
+    @cached_property
+    def positions(self) -> dict[nn.Parameter, int]:
+        """The index of each parameter in `parameters`."""
+        return {parameter: index for index, parameter in enumerate(self.parameters)}
 
-    def __init__(
-        self,
-        module: nn.Module,
-        comes_last: Callable[[torch.Size], bool],
-        held: Collection[nn.Parameter],
-    ) -> None:
-        super().__init__(module, comes_last, held, allows_bfloat16=True)
-        self.positions = {parameter: index for index, parameter in enumerate(self.parameters)}
-        self._gradient_hooks: list[OrderedDict[int, Callable[[Tensor], None]]] = [
-            OrderedDict() for _ in self.parameters
-        ]
+    @cached_property
+    def _gradient_hooks(self) -> list[OrderedDict[int, Callable[[Tensor], None]]]:
+        return [OrderedDict() for _ in self.parameters]
 
     def get_gradient(self, parameter: nn.Parameter) -> Tensor:
         """Return a parameter's (N,) gradient where the exchange has left it, without a copy."""

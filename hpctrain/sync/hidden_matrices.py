@@ -10,7 +10,6 @@ from hpctrain.errors import ConfigError
 from hpctrain.optimizer.muon import embedding_weights
 from hpctrain.params.dtensor import is_dtensor, shard_for_checkpoint
 from hpctrain.params.flat import FlatModel
-from hpctrain.params.fsdp_shards import FsdpShards
 
 
 @dataclass(frozen=True)
@@ -25,7 +24,7 @@ class MatrixRange:
     """The number of rows of the whole matrix."""
 
 
-def find_hidden_matrices(flat: FlatModel | FsdpShards, *, scheduled: bool) -> list[MatrixRange]:
+def find_hidden_matrices(flat: FlatModel, *, scheduled: bool) -> list[MatrixRange]:
     """Return the real parameters with several rows and columns, other than embeddings.
 
     A convolution's weight is a matrix with one row for each output channel.

@@ -25,7 +25,6 @@ from hpctrain.errors import ConfigError
 from hpctrain.params import vector_ops
 from hpctrain.params.complex_tensors import view_as_real_if_complex
 from hpctrain.params.flat import FlatModel
-from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.sync.hidden_matrices import MatrixRange, find_hidden_matrices
 from hpctrain.transport.communicator import Communicator
 from hpctrain.transport.pinned_memory import lasting_host_buffer
@@ -52,7 +51,7 @@ class FlatParameterPacker:
 
     def __init__(
         self,
-        flat: FlatModel | FsdpShards,
+        flat: FlatModel,
         momentum_vectors: Mapping[str, Tensor],
         replica: Communicator,
         buffers: BufferPolicy = "mix",

@@ -237,6 +237,12 @@ def test_sharded_replicas_are_weighted_by_the_gradient_norm_before_clipping(comm
         torch.testing.assert_close(rows.full_tensor(), expected, rtol=1e-10, atol=1e-12)
 
 
+def test_rules_take_sharded_layers_of_different_dtypes(mesh):
+    model = nn.ModuleList([build(mesh), build(mesh, torch.float32)])
+    shards = FsdpShards(model).tensors_in_vector_order()
+    assert {shard.dtype for shard in shards} == {torch.float32, torch.float64}
+
+
 def test_shards_are_accessed_only_at_sync_steps(comm, mesh, monkeypatch):
     """Once to read them and once to write them; the other steps touch nothing."""
     copies = []

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from functools import cache
+import weakref
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, DistributedSampler
 
 import hpctrain
@@ -20,71 +19,16 @@ from hpctrain.exchange.bucket_pipeline import BucketPipeline
 from hpctrain.runs.checkpoint.manifest import find_latest_checkpoint
 from hpctrain.runs.checkpoint.restore import load_model_from_checkpoint
 from hpctrain.sync import Average
-from hpctrain.transport.topology import Topology
-from tests.ranks import ddp_scripts
+from tests.ranks import ddp_scripts, sharded_scripts
+from tests.ranks.sharded_scripts import TOPK, Net, on_nodes, request_stop, shard, weights, whole
 from tests.support.fake_gpu import one_gpu
 
-world, folder = ddp_scripts.world, ddp_scripts.folder
+world, folder, meshes = ddp_scripts.world, ddp_scripts.folder, sharded_scripts.meshes
 pytestmark = [
     pytest.mark.ranks(4),
     pytest.mark.slow,
     pytest.mark.skipif(torch.__version__ < "2.6", reason="fully_shard is public from torch 2.6 on"),
 ]
-TOPK = Topk(dense_below=64, dense_steps=1, low_rank=2)
-
-
-@pytest.fixture(scope="module")
-def meshes(world):
-    """Return a function that gives the mesh of so many replicas and shards."""
-    from torch.distributed.device_mesh import init_device_mesh
-
-    @cache
-    def make(replicas=2, shards=2):
-        return init_device_mesh("cpu", (replicas, shards), mesh_dim_names=("nodes", "ranks"))
-
-    return make
-
-
-def on_nodes(world, *labels):
-    comm = world.duplicate()
-    comm.topology = Topology.from_node_labels(labels or [0, 0, 1, 1])
-    return comm
-
-
-class Net(nn.Module):
-    """Has uneven shards, a matrix with an empty shard, and a head that belongs to the root."""
-
-    def __init__(self, linear=nn.Linear):
-        super().__init__()
-        torch.manual_seed(0)
-        self.layers = nn.ModuleList([linear(12, 127), linear(127, 96), linear(96, 96)])
-        self.gate = linear(96, 1)
-        self.head = linear(96, 3)
-        self.uses_last = True
-        self.reentrant = None
-
-    def forward(self, x):
-        for layer in self.layers[: 2 + self.uses_last]:
-            recomputes = self.reentrant is not None and x.requires_grad
-            x = checkpoint(layer, x, use_reentrant=self.reentrant) if recomputes else layer(x)
-            x = x.tanh()
-        return self.head(x) + self.gate(x)
-
-
-def shard(model, mesh, **options):
-    from torch.distributed.fsdp import fully_shard
-
-    for module in (*model.layers, model):
-        fully_shard(module, mesh=mesh, **options)
-    return model
-
-
-def whole(tensor):
-    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
-
-
-def weights(model):
-    return torch.cat([whole(p.detach()).flatten() for p in model.parameters()])
 
 
 def compute_loss(model, step, rank=None, dtype=torch.float32):
@@ -225,6 +169,9 @@ def test_top_k_overlaps_and_takes_the_place_of_hsdps_all_reduce(
         storages = {p.grad.to_local().untyped_storage().data_ptr() for p in model.parameters()}
         assert len(storages) == 1, "FSDP2's buffers are freed"
         optimizer.step()
+        gradient = weakref.ref(first.grad)
+        optimizer.zero_grad()
+        assert gradient() is None, "a gradient that is still in use would have to be copied"
     events.clear()
     compute_loss(model, 1, world.rank).backward()
     assert events.count("all-reduce") == (4 if is_hsdp else 0), "HSDP has its all-reduce back"
@@ -309,10 +256,6 @@ def test_a_batch_policy_accumulates_and_weighs_short_batches_as_under_ddp(
     expected = train("ddp", DistributedDataParallel(Net().double()))
     actual = train(entry, shard(Net().double(), mesh), **methods)
     torch.testing.assert_close(actual, expected, rtol=1e-11, atol=1e-13)
-
-
-def request_stop(handle):
-    handle._context.resume_manager._run_manager.stop._stop_file_seen = True
 
 
 def train_four_methods(world, mesh, out, exchange, stop_at=None, dtype=torch.float32):

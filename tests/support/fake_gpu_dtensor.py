@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor
 from hpctrain import torch_compat
 from hpctrain.custom_loop.fsdp.attach_reducer import FsdpGradientReducer
 from hpctrain.custom_loop.fsdp.track_reducer import HsdpGradientReducer
-from hpctrain.params.flat_shards import FlatShards
+from hpctrain.params.fsdp_shards import FsdpShards
 from tests.support.fake_gpu import FakeGpu, OnGpu, hooked, move
 
 HOOKS = [
@@ -65,7 +65,7 @@ def with_dtensors(gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(DTensor, "to_local", returning_on_gpu(DTensor.to_local))
     monkeypatch.setattr(DTensor, "full_tensor", returning_on_gpu(DTensor.full_tensor))
     monkeypatch.setattr(DTensor, "from_local", staticmethod(from_gpu))
-    monkeypatch.setattr(FlatShards, "owns_gradient", owns_gradient)
+    monkeypatch.setattr(FsdpShards, "owns_gradient", owns_gradient)
     monkeypatch.setattr(torch_compat, "dtensor_local_shard", read_shard)
     monkeypatch.setattr(torch_compat, "set_dtensor_local_shard", set_shard)
     for reducer, name in HOOKS:

@@ -35,7 +35,7 @@ class DdpFlatModel(FedFlatModel):
         comes_last: Callable[[torch.Size], bool],
         held: Collection[nn.Parameter],
     ) -> None:
-        super().__init__(module, comes_last, held)
+        super().__init__(module, comes_last, held, allows_bfloat16=True)
         self._lent: dict[nn.Parameter, Tensor] = {}
         """The gradients that the exchange reads and overwrites in DDP's buckets."""
 

@@ -7,5 +7,5 @@
 
 A replica is usually a node. Each shard has an exchange of its own, so a replica sends the whole
 gradient once. `track` and `attach` each have a reducer, and both keep the gradients in the vector
-of `params/flat_shards.py`.
+of `params/fsdp_shards.py`.
 """

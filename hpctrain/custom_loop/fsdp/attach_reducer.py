@@ -25,8 +25,7 @@ from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.optimizer.weight_copies import moving_weight_copies
 from hpctrain.params.dtensor import local_shard
-from hpctrain.params.flat_shards import FlatShards
-from hpctrain.params.fsdp_shards import broadcast_shards
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.params.state_serialization import serialize
 from hpctrain.state import JUDGES_SHARDS, State
 from hpctrain.transport.communicator import Communicator
@@ -43,7 +42,7 @@ class FsdpGradientReducer(ShardExchange, GradientReducer):
         optimizer, config, hooks: See `GradientReducer`.
     """
 
-    flat: FlatShards
+    flat: FsdpShards
     shard_comm: Communicator
     _coordinator: BackwardCoordinator
     _judges_shards = False
@@ -81,7 +80,7 @@ class FsdpGradientReducer(ShardExchange, GradientReducer):
         """Broadcast parameter shards, buffers and optimizer state from rank `root`. Collective."""
         check_gpu_sharing(self.comm, self.flat.device)
         with moving_weight_copies(unwrap_optimizers(self.optimizer)):
-            broadcast_shards(self.user_model, self.comm, root)
+            self.flat.broadcast(self.comm, root)
         text, tensors = serialize(self.optimizer.state_dict(), "the optimizer's state")
         if not equal_on_all_ranks(self.comm, text.encode()):
             raise UsageError(
@@ -120,9 +119,9 @@ class FsdpGradientReducer(ShardExchange, GradientReducer):
             "hpctrain.attach; make them before fully_shard"
         )
 
-    def _flatten(self, parameters: list[nn.Parameter]) -> FlatShards:
+    def _flatten(self, parameters: list[nn.Parameter]) -> FsdpShards:
         comes_last = self._config.comes_last
-        return FlatShards(
+        return FsdpShards(
             self.user_model, comes_last, parameters, judges_shards=self._judges_shards
         )
 

@@ -28,7 +28,7 @@ from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
 from hpctrain.params.dtensor import fsdp2_modules
-from hpctrain.params.flat_shards import FlatShards
+from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 
 
@@ -44,7 +44,7 @@ class HsdpGradientReducer(ShardExchange):
         **connections: `torch_ranks` and `script_groups` of `make_dense_reducer`, if NCCL may run.
     """
 
-    flat: FlatShards
+    flat: FsdpShards
     _entry_point = "track"
 
     def __init__(
@@ -64,7 +64,7 @@ class HsdpGradientReducer(ShardExchange):
         root_groups = torch_compat.fsdp2_groups([model] if model in units else [])
         of_root = [p for group in root_groups for p in torch_compat.fsdp2_parameters(group)]
         trained = [p for p in model.parameters() if p.requires_grad]
-        self.flat = FlatShards(model, config.comes_last, trained, comes_first=of_root)
+        self.flat = FsdpShards(model, config.comes_last, trained, comes_first=of_root)
         self._build_exchange(self.flat, **connections, prints=self._shard_index == 0)
         self._frozen = {n: p for n, p in model.named_parameters() if not p.requires_grad}
         self._order_observer: GradientOrderObserver | None = GradientOrderObserver(self.flat)

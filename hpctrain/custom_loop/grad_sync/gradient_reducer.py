@@ -229,7 +229,7 @@ class GradientReducer(LoopExchange):
             self._order_observer.agree(self._aux_comm)
         self._close_order_observer()
         if self._config.steps_late:
-            self._delayed = reached if finite else set()
+            self._delayed = set(reached) if finite else set()
         if not finite:
             # Fill with NaN, so that a GradScaler or the check before the update sees the overflow.
             self.flat.grads_P.fill_(math.nan)

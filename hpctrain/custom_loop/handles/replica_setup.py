@@ -23,7 +23,7 @@ from hpctrain.transport.tensor_collectives import CollectivesPool
 
 def add_rules_without_ddp(
     record: CheckpointedModel,
-    flat: FlatModel | FsdpShards,
+    flat: FlatModel,
     rules: Sequence[RuleTable],
     groups: RankGroups,
     comm: Communicator,

@@ -334,7 +334,7 @@ class LoopExchange(ABC):
             self.exchange: Exchange = adopt_exchange(
                 build_exchange(self._effective_config, context)
             )
-        self._positions = {p: i for i, p in enumerate(flat.parameters)}
+        self._positions: dict[Tensor, int] = {p: i for i, p in enumerate(flat.parameters)}
         if self._may_use_adam_rule:
             self.exchange.enable_adam_rule(self._find_first_moments(self._update_hooks.given))
             self._may_use_adam_rule = self.exchange.adam_rule is not None

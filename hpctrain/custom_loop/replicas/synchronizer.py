@@ -64,7 +64,7 @@ class ReplicaSynchronizer:
         rules: Sequence[RuleTable],
         model: torch.nn.Module,
         optimizer: Optimizer,
-        flat: FlatModel | FsdpShards,
+        flat: FlatModel,
         comm: Communicator,
         replicas: ReplicaLayout,
         scopes: RankGroupResolver,

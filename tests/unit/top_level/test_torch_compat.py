@@ -300,6 +300,54 @@ def test_the_default_store_is_that_of_the_process_group():
         dist.destroy_process_group()
 
 
+def test_lists_of_tensors_are_changed_in_one_operation():
+    targets = [torch.zeros(2), torch.zeros(0)]
+    compat.copy_each(targets, [torch.ones(2, dtype=torch.bfloat16), torch.ones(0)])
+    compat.multiply_each(targets, 3.0)
+    assert targets[0].tolist() == [3.0, 3.0]
+    compat.zero_each(targets)
+    assert not targets[0].any()
+    assert compat.copy_each([], []) is compat.multiply_each([], 2.0) is compat.zero_each([]) is None
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="`set_gradient_divide_factor` is newer")
+def test_the_wrappers_of_fsdp2_work(monkeypatch):
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import fully_shard
+
+    all_reduces, hooked = [], []
+    monkeypatch.setattr(dist, "all_reduce", lambda *_, **__: all_reduces.append(1))
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        mesh = init_device_mesh("cpu", (1, 1), mesh_dim_names=("replica", "shard"))
+        layer = fully_shard(nn.Linear(2, 2), mesh=mesh, reshard_after_forward=True)
+        (group,) = compat.fsdp2_groups([layer])
+        parameters = compat.fsdp2_parameters(group)
+        for index, parameter in enumerate(parameters):
+            parameter.register_post_accumulate_grad_hook(
+                lambda _, i=index: hooked.append((i, compat.is_accumulating_gradient()))
+            )
+        with compat.fsdp2_without_all_reduce(group):
+            layer(torch.ones(1, 2)).sum().backward()
+        assert (all_reduces, hooked) == ([], [(0, False), (1, False)])
+        layer(torch.ones(1, 2)).sum().backward()
+        assert all_reduces == [1]
+        layer.bias.sum().backward()
+        assert hooked[-1] == (1, True)
+
+        compat.set_dtensor_local_shard(layer.bias.grad, torch.tensor([4.0, 5.0]))
+        assert (2 * layer.bias.grad).to_local().tolist() == [8.0, 10.0]
+        assert not compat.fsdp2_offloads_to_cpu(group)
+        flags = compat.fsdp2_requires_all_reduce, compat.fsdp2_has_own_divisor
+        assert [read(group) for read in flags] == [True, False]
+        layer.set_requires_all_reduce(False)
+        layer.set_gradient_divide_factor(1.0)
+        assert [read(group) for read in flags] == [False, True]
+    finally:
+        dist.destroy_process_group()
+
+
 def test_every_wrapper_is_tested_here():
     tree = ast.parse(Path(compat.__file__).read_text())
     names = {node.name for node in tree.body if isinstance(node, ast.FunctionDef)}
