@@ -6,8 +6,8 @@ All methods are assumed to have the same computing time. A gradient exchange, ap
 bucket, overlaps with the share `overlap` of that time. A periodic synchronization of model replicas
 does not overlap. Stragglers and other jobs' traffic are not modeled.
 
-A model that does not fit a GPU is sharded within each node by FSDP2. Its gradients then travel
-after the backward pass, and the time of FSDP2's own collectives counts as computing time.
+A model that does not fit a GPU is sharded within each node by FSDP2. The time of FSDP2's own
+collectives then counts as computing time.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ def forecast(
     state = training_state_bytes(work.parameters, work.optimizer) + work.frozen_bytes
     sharded = ranks > 1 and state + _extra_bytes(work, network, method, nodes) > usable
     if sharded:
-        method = method.for_sharded_model(nodes)
+        method = method.for_sharded_model(nodes, has_groups=crosses_uplinks(network, nodes))
         state = state // ranks
     extra = _extra_bytes(work, network, method, nodes)
     step_s = compute_s
@@ -162,8 +162,10 @@ def forecast(
     if nodes > 1:
         assert network is not None
         period = mean_period(run, work.lr_decay, steps)
-        sent, transfer_s = _transfer(work, network, method, nodes)
-        if not run.sync and not sharded:
+        # NCCL's ring passes through all GPUs, unless each of them holds only a shard.
+        members = nodes * ranks if work.has_gpus and not sharded else nodes
+        sent, transfer_s = _transfer(work, network, method, nodes, members)
+        if not run.sync:
             transfer_s = max(transfer_s - work.overlap * compute_s, _LAST_BUCKET * transfer_s)
         step_s += (_encode_s(work, method, nodes) + transfer_s) / period
         sent /= period
@@ -281,9 +283,13 @@ def _extra_bytes(work: Workload, network: Network | None, method: Method, nodes:
     return round(work.parameters * per_parameter)
 
 
-def _transfer(work: Workload, network: Network, method: Method, nodes: int) -> tuple[float, float]:
-    """Return the bytes that a node sends in one exchange, and the seconds that this takes."""
-    members = nodes * work.ranks_per_node if work.has_gpus else nodes
+def _transfer(
+    work: Workload, network: Network, method: Method, nodes: int, members: int
+) -> tuple[float, float]:
+    """Return the bytes that a node sends in one exchange, and the seconds that this takes.
+
+    `members` is the number of ranks in a ring.
+    """
     sent = work.parameters * method.node_bytes(nodes, members)
     seconds = sent / network.link.bytes_per_s
     if network.uplink and crosses_uplinks(network, nodes):

@@ -27,9 +27,14 @@ _HEADINGS = (
     "nodes", "method", "batch", "step", "efficiency", "run time", "node-hours", "sent/node",
     "memory/rank", "checkpoint",
 )  # fmt: skip
+_NODE_MESH = ("mesh = hpctrain.node_mesh()",)
+_HSDP_MESH = (
+    "from torch.distributed.device_mesh import init_device_mesh",
+    'shards = int(os.environ["LOCAL_WORLD_SIZE"])  # start the script with --ddp',
+    'replicas = int(os.environ["WORLD_SIZE"]) // shards',
+    'mesh = init_device_mesh("cuda", (replicas, shards), mesh_dim_names=("replica", "shard"))',
+)
 _SHARD_WITHIN_NODES = (
-    "from torch.distributed.fsdp import fully_shard",
-    "mesh = hpctrain.node_mesh()",
     "for layer in model.layers:",
     "    fully_shard(layer, mesh=mesh)",
     "fully_shard(model, mesh=mesh)  # create the optimizer after this line",
@@ -185,19 +190,18 @@ def _format_recipe(
     """Yield the lines that select a method on up to `nodes` nodes; none for the default."""
     settings = list(method.settings)
     argument = method.argument
-    # A sharded model exchanges gradients through `hpctrain.attach`, which takes no groups.
-    needs_attach = sharded and nodes > 1 and not method.has_rounds
-    if network and method.uses_groups and crosses_uplinks(network, nodes) and not needs_attach:
+    if network and method.uses_groups and crosses_uplinks(network, nodes):
         settings.append(f"topology.groups=nodes:{network.group_nodes}")
         argument += f', groups="nodes:{network.group_nodes}"'
     if sharded:
         arguments = f"model, optimizer, {argument}" if argument else "model, optimizer"
         yield f"\n{method.name} with FSDP2, for a script (a configuration cannot shard its model):"
-        yield from (f"  {line}" for line in _SHARD_WITHIN_NODES)
-        if needs_attach:
-            yield f"  hpctrain.attach({arguments}).track(...)"
-        else:
-            yield f"  hpctrain.track({arguments})"
+        # The dense exchanges use NCCL between nodes only if torch's process group spans them.
+        needs_hsdp = nodes > 1 and not method.has_rounds and method.name != "topk"
+        mesh = _HSDP_MESH if needs_hsdp else _NODE_MESH
+        yield "  from torch.distributed.fsdp import fully_shard"
+        yield from (f"  {line}" for line in (*mesh, *_SHARD_WITHIN_NODES))
+        yield f"  hpctrain.track({arguments})"
     elif argument:
         yield f"\n{method.name}, for a configuration and for a script:"
         yield "  " + " ".join(f"--set {shlex.quote(text)}" for text in settings)

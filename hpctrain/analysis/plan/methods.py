@@ -48,6 +48,8 @@ _TOPK_BYTES_WITH_ONE_GPU = 49.0
 _TOPK_BYTES_WITH_FOUR_GPUS = 37.0
 _TOPK_NODE_BYTES = (_TOPK_BYTES_WITH_ONE_GPU - _TOPK_BYTES_WITH_FOUR_GPUS) / (1 - 1 / 4)
 """The part of that traffic which the GPUs of a node divide among them."""
+_SHARDED_TOPK_MEMORY = 9.6
+"""Two residuals and temporaries, per element of a shard. No matrix of such a model is dominant."""
 _INT4_LAUNCHES = 487
 _INT4_GPU_BYTES = 35.0
 
@@ -112,16 +114,23 @@ class Method:
             rank_memory=self.rank_memory + 1.0,  # the low-rank part's mask of received elements
         )
 
-    def for_sharded_model(self, nodes: int) -> Method:
+    def for_sharded_model(self, nodes: int, *, has_groups: bool) -> Method:
         """Return the method with its costs for a model that FSDP2 shards within each node."""
         if nodes == 1:
             return self
         if self.has_rounds:  # each synchronization copies the shard
             return replace(self, node_memory=self.node_memory + _FLOAT32_BYTES)
-        # `attach` keeps two copies of the shard, exchanges them on the host, and has no groups.
-        on_host = replace(self, gpu_ns=0.0, node_gpu_ns=self.cpu_ns, gpu_launches=0)
-        memory = self.node_memory + 2 * _FLOAT32_BYTES
-        return replace(on_host, node_memory=memory, rank_memory=0, uses_groups=False)
+        # Each GPU exchanges only its shard, and the exchange's vector replaces FSDP2's gradients.
+        method = replace(
+            self, gpu_ns=0.0, node_gpu_ns=self.gpu_ns + self.node_gpu_ns, rank_memory=0
+        )
+        if self.name != "topk":
+            return method
+        if has_groups:
+            return replace(method, node_memory=_SHARDED_TOPK_MEMORY)
+        # Without leaders, a node keeps the sums of only the slice that it owns.
+        memory = _SHARDED_TOPK_MEMORY + self.group_memory / nodes
+        return replace(method, node_memory=memory, group_memory=0.0)
 
     def node_bytes(self, nodes: int, ring_members: int) -> float:
         """Return the bytes that a node sends in one exchange, as a mean over the nodes."""

@@ -228,20 +228,25 @@ def test_the_plan_says_where_its_latency_comes_from(link, line):
     [
         ("1e9 --nodes 4 --link 800gbit", "dense, about 2.78 h, 16 GB per GPU", None),
         ("7e9 --nodes 1", "dense with FSDP2, about 11.1 h, 14 GB", "track(model, optimizer)"),
-        ("7e9 --nodes 4 --link 3200gbit", "dense with FSDP2", "attach(model, optimizer).track("),
-        ("7e9 --nodes 16 --link 10gbit", "ortholoco with FSDP2", "track(model, optimizer, sync=["),
+        ("7e9 --nodes 4 --link 3200gbit", "dense with FSDP2", "track(model, optimizer)"),
+        (
+            "7e9 --nodes 16 --link 10gbit",
+            "topk with FSDP2",
+            "track(model, optimizer, exchange=Topk(",
+        ),
+        ("7e9 --nodes 16 --link 18gbit", "ortholoco with FSDP2", "track(model, optimizer, sync=["),
         (
             "7e9 --nodes 128 --link 10gbit --uplink 32:400gbit",
             "int4 with FSDP2",
-            'attach(model, optimizer, exchange=Dense(wire_dtype="int4")).track(',
+            'track(model, optimizer, exchange=Dense(wire_dtype="int4"), groups="nodes:32")',
         ),
         ("7e9 --nodes 4 --link 800gbit --gpu-memory 141GB", "dense, about", None),
-        ("70e9 --nodes 64 --link 25gbit", "the model does not fit a node; it needs 210 GB", None),
+        ("70e9 --nodes 64 --link 25gbit", "the model does not fit a node; it needs 140 GB", None),
         ("7e9 --nodes 1 --gpu-memory 16GiB", "the model does not fit a node; it needs 14 GB", None),
     ],
 )
 def test_the_advice_fits_the_memory_of_a_gpu(job, advice, call):
-    """`track` refuses `exchange=` for a sharded model, and a configuration cannot shard one."""
+    """A configuration cannot shard its model, so the advice is then for a script."""
     arguments = f"--step-time 4s --gpus-per-node 8 --parameters {job}"
     text = plan(arguments)
     assert f": {advice}" in text
@@ -264,12 +269,14 @@ def test_a_method_whose_own_memory_does_not_fit_is_not_recommended():
 def test_the_printed_settings_load_and_a_site_gives_the_network(tmp_path):
     site = tmp_path / "site.toml"
     site.write_text('scheduler = "slurm"\nlink = "12gbit"\nuplink = "32:100gbit"\n')
-    text = plan(f"{LARGE} --site {site} --gpu-memory 200GB")
+    text = plan(f"{LARGE} --site {site} --gpu-memory 300GB")
     assert "for each 32 nodes (from the site profile)" in text
     assert "10,000 steps on one node (assumed)" in text
+    text += plan(f"{LARGE} --nodes 4 --link 25gbit --gpu-memory 300GB")
     lines = [shlex.split(line) for line in text.splitlines() if line.startswith("  --set")]
-    int4, rounds = (load_config(None, line[1::2]).run for line in lines)
+    int4, topk, *_, rounds = (load_config(None, line[1::2]).run for line in lines)
     assert (int4.exchange.wire_dtype, int4.topology.groups) == ("int4", "nodes:32")
+    assert topk.exchange.kind == "topk"
     assert rounds.sync[0].outer.kind == "orthogonal"
 
 
