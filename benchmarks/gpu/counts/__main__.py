@@ -21,6 +21,7 @@ from benchmarks.gpu.counts.job import Job
 PARTS = [
     "int4",
     "topk",
+    "sharded",
     "rounds",
     "examples",
 ]

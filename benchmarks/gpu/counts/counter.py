@@ -11,6 +11,8 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from hpctrain.params.dtensor import is_dtensor
+
 WITHOUT_KERNEL = ("empty", "new_empty", "_unsafe_view", "set_", "record_stream")
 IGNORES_FIRST = ("copy_", "fill_", "zero_", "new_zeros", "new_full", "zeros_like")
 """Operations that do not read the values of their first argument."""
@@ -47,6 +49,8 @@ class DeviceCounter(TorchDispatchMode):
         self.traffic_bytes += sum(t.nbytes for t in _find_tensors(operands) if t.is_meta)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if any(map(is_dtensor, types)):
+            return NotImplemented  # DTensor then calls the operation with its local shard
         name = func.overloadpacket.__name__
         kwargs = kwargs or {}
         result = self._run(name, func, args, kwargs)

@@ -54,9 +54,7 @@ def count_step(
 
     with (
         count_on_meta_gpu(comm) as counter,
-        counting_launches(counter, 1.0 if config.dense_steps else config.density),
-        patch.object(shard_step, "seal_messages", _seal_empty_messages),
-        _in_groups_of(group_nodes),
+        counting_top_k(counter, 1.0 if config.dense_steps else config.density, group_nodes),
     ):
         exchange = build_exchange(config, ExchangeContext(flat, comm, make_reducer, sgd))
         exchange.enable_adam_rule(moments)
@@ -74,6 +72,17 @@ def count_step(
                 with exchange.adam_rule.paying_overdue_momentum(moments, by_position):
                     pass  # the optimizer's step is not counted
     return counter, flat.n_params
+
+
+@contextmanager
+def counting_top_k(counter: DeviceCounter, density: float, group_nodes: int = 1) -> Iterator[None]:
+    """Let top-k run on meta tensors in a `with` block, and count its kernels."""
+    with (
+        counting_launches(counter, density),
+        patch.object(shard_step, "seal_messages", _seal_empty_messages),
+        _in_groups_of(group_nodes),
+    ):
+        yield
 
 
 def _adams_defaults(job: Job) -> dict[str, Any]:
