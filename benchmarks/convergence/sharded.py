@@ -11,7 +11,7 @@ $HPCTRAIN_DATA.
 `gpt` pretrains a GPT of 0.8 million parameters on characters. Its global batches do not depend on
 the number of nodes, so HSDP runs only on two. `distilgpt2` needs `transformers`, root, and an idle
 machine. It gives both methods the same time on two virtual nodes, and HSDP's final loss is the
-target. The model computes in bfloat16, and HSDP sums in it.
+target. The model computes in float32, and FSDP2 sums its gradients in bfloat16.
 """
 
 from __future__ import annotations

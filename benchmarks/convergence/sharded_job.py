@@ -104,7 +104,7 @@ def fine_tune(method: str, seed: int, mesh: DeviceMesh, budget_s: float, target:
     torch.manual_seed(seed)
     batches = train_BT[torch.randperm(len(train_BT))].split(distributed.get_world_size())
     model: Any = distilgpt2_job.load_model().train()
-    shard(model, model.transformer.h, mesh, param_dtype=torch.bfloat16)
+    shard(model, model.transformer.h, mesh, reduce_dtype=torch.bfloat16)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     curve = [[0, 0.0, evaluate(model, held_out_BT, batch=4)]]
     intervals_s = []
