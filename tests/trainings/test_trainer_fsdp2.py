@@ -4,9 +4,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from hpctrain.errors import EXIT_STOPPED, BackendError, UsageError
-from hpctrain.exchange import Dense
 from hpctrain.sync import Average
 from tests.support.framework_imports import SCRIPT_ENV
 
@@ -26,13 +26,30 @@ def test_a_stopped_run_takes_the_steps_of_the_plain_trainer(run_ranks):
         assert steps == Path(f"plain.{rank}").read_text().splitlines()
 
 
+@pytest.mark.parametrize("framework", ["trainer", "accelerate"])
+def test_an_exchange_takes_the_place_of_hsdps_all_reduce(run_ranks, framework):
+    command = ["-m", "hpctrain", "run", "--ddp", SCRIPT.with_name("hsdp_frameworks_script.py")]
+    stopped = run_ranks(4, *command, framework, "plain", "dense", "topk", "stopped", env=SCRIPT_ENV)
+    assert stopped.returncode == EXIT_STOPPED, stopped.stderr
+    continuing = SCRIPT_ENV | {"HPCTRAIN_CONTINUE": "stopped"}
+    resumed = run_ranks(4, *command, framework, "resumed", env=continuing)
+    assert resumed.returncode == 0, resumed.stderr
+    assert "continues stopped, attempt 2" in resumed.stderr
+    for rank in range(4):
+        names = "plain", "dense", "topk", "resumed"
+        plain, dense, topk, resumed = (torch.load(f"{name}.{rank}.pt") for name in names)
+        torch.testing.assert_close(dense, plain)
+        assert not torch.allclose(topk, plain)
+        assert torch.equal(resumed, topk)
+        assert torch.equal(topk, torch.load(f"topk.{rank % 2}.pt")), "the replicas are equal"
+
+
 @pytest.mark.parametrize(
     ("sharding", "methods", "message"),
     [
         ("deepspeed", {}, "DeepSpeed.*--checkpoints"),
         ("fsdp1", {}, "FSDP1.*'version': 2.*--checkpoints"),
-        ("fsdp2", {"exchange": Dense()}, "need a Trainer with DDP"),
-        ("fsdp2", {"sync": Average(every=2)}, "need a Trainer with DDP"),
+        ("fsdp2", {"sync": Average(every=2)}, "needs a Trainer with DDP"),
     ],
 )
 def test_other_sharded_setups_are_refused(sharding, methods, message):
