@@ -4,9 +4,9 @@
     python -m benchmarks.convergence.sharded distilgpt2 250mbit 1gbit
     python -m benchmarks.convergence.sharded table
 
-Every node has two ranks, which hold one replica. Both methods have the same script, optimizer and
-learning rate, and top-k has its defaults. All commands need `hpctrain data tinyshakespeare` in
-$HPCTRAIN_DATA.
+Every node has two ranks, which hold one replica. Both methods have the same script, optimizer,
+learning rate and allocator settings, and top-k has its defaults. The trainings need
+`hpctrain data tinyshakespeare` in $HPCTRAIN_DATA.
 
 `gpt` pretrains a GPT of 0.8 million parameters on characters. Its global batches do not depend on
 the number of nodes, so HSDP runs only on two. `distilgpt2` needs `transformers`, root, and an idle
@@ -32,7 +32,7 @@ from benchmarks.convergence import distilgpt2, distilgpt2_job, sharded_job
 from benchmarks.convergence.virtual_cluster import start_cluster
 from benchmarks.convergence.whole_runs import ROOT, Result, read_results, store_result
 from benchmarks.faults.harness.results_file import markdown_table
-from benchmarks.speed.real_model_step import VARIABLES
+from benchmarks.speed.real_model_step import REUSE_MEMORY, VARIABLES
 
 LOG = ROOT / "benchmarks/results/sharded.jsonl"
 SEEDS = ("11", "12", "13")
@@ -79,7 +79,8 @@ def fine_tune(rate: str) -> None:
             folder = home / method
             folder.mkdir()
             torch.save(windows, folder / sharded_job.DATA_FILE)
-            command = ["env", *VARIABLES, f"MASTER_ADDR={cluster.plan.address('node1')}", *JOB]
+            address = cluster.plan.address("node1")
+            command = ["env", *VARIABLES, *REUSE_MEMORY, f"MASTER_ADDR={address}", *JOB]
             command += [method, SEEDS[0], f"--budget={BUDGET_S[rate]}", f"--target={target}"]
             print(cluster.run(command, ranks=4, per_node=2, timeout_s=1200, cwd=folder))
             (result,) = store_results(folder, task="distilgpt2", rate=rate)
