@@ -10,6 +10,7 @@
 |---|---|---|
 | full-* | configs/full.toml on 3 simulated nodes | the CPU's loss, equal bits, fused kernels |
 | script-* | top-k and 4 bits on simulated nodes, in a DDP script | the same |
+| sharded-llama | the sharded example on 3 x 2 ranks; needs `transformers` | the same |
 | config-* | every other method, on 2 ranks | the CPU's loss |
 | loop-* | custom loops with `attach` and DDP, stopped and resumed | the CPU's loss |
 | pinned | nothing: it copies a checkpoint to the host | it pins only its own size |

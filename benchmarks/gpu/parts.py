@@ -22,6 +22,7 @@ from benchmarks.gpu import (
     run_situations,
     script_situations,
     script_step,
+    sharded_example,
     speed,
 )
 from benchmarks.gpu.bench import ALL_GPUS, GpuBenchmark, Part
@@ -38,6 +39,7 @@ def _one_part_each(
 CHECKS = {
     **_one_part_each(full_example.CASES, full_example.check_full_example, ranks=4),
     **_one_part_each(custom_loop.ON_NODES, custom_loop.check_script_on_nodes, ranks=4),
+    "sharded-llama": Part(sharded_example.check_sharded_example, sharded_example.RANKS, needs_s=60),
     **_one_part_each(correctness.CASES, correctness.check_configured_run, ranks=2),
     **_one_part_each(custom_loop.LOOPS, custom_loop.check_loop, ranks=2),
     "pinned": Part(pinned_buffers.check_host_memory, ranks=2),
