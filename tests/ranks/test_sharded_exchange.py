@@ -356,11 +356,15 @@ def test_on_fewer_nodes_a_shard_keeps_its_bases_and_running_means(world, folder,
 
 
 def test_an_overflow_in_one_shard_leaves_no_trace_in_any(world, folder, meshes):
-    """A fused optimizer steps despite an overflow, and skips the update itself."""
+    """A fused optimizer steps despite an overflow, and skips the update itself.
+
+    It lacks the gate, whose gradient is therefore never cleared.
+    """
 
     def train(name, overflows):
         model = shard(Net(), meshes())
-        optimizer = torch.optim.AdamW(model.parameters(), 0.01, fused=True)
+        trained = [*model.layers.parameters(), *model.head.parameters()]
+        optimizer = torch.optim.AdamW(trained, 0.01, fused=True)
         scaler = torch.amp.GradScaler("cpu", init_scale=8.0 if overflows else 4.0)
         arguments = {"exchange": TOPK, "scaler": scaler, "out": folder / name}
         with hpctrain.track(model, optimizer, **arguments, comm=on_nodes(world)):
@@ -374,7 +378,9 @@ def test_an_overflow_in_one_shard_leaves_no_trace_in_any(world, folder, meshes):
                 scaler.update()
         return weights(model)
 
-    assert torch.equal(train("overflow", True), train("plain", False))
+    expected = train("plain", False)
+    assert not torch.equal(expected, weights(Net()))
+    assert torch.equal(train("overflow", True), expected)
 
 
 def test_compiled_layers_get_the_same_weights(world, folder, meshes):
@@ -458,23 +464,45 @@ def test_unsupported_setups_are_refused_by_name(world, folder, meshes, build, me
         hpctrain.track(model, optimizer, **{"exchange": Dense()} | methods, out=folder)
 
 
-@pytest.mark.parametrize("mistake", ["layers.0.weight was frozen", "have not averaged"])
-def test_gradients_that_would_stay_in_one_replica_are_refused(world, folder, meshes, mistake):
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        ("unfreezes", "layers.0.weight was frozen"),
+        ("only accumulates", "have not averaged"),
+        ("steps in backward", "have not averaged"),
+    ],
+)
+def test_gradients_that_would_stay_in_one_replica_are_refused(
+    world, folder, meshes, mistake, message
+):
     model = shard(Net(), meshes())
-    model.layers[0].requires_grad_("frozen" not in mistake)
+    model.layers[0].requires_grad_(mistake != "unfreezes")
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    if mistake == "steps in backward":
+        model.layers[2].weight.register_post_accumulate_grad_hook(lambda _: optimizer.step())
 
     def step():
         model.requires_grad_(True)
-        model.set_requires_all_reduce("frozen" in mistake)
+        model.set_requires_all_reduce(mistake != "only accumulates")
         compute_loss(model, 0, world.rank).backward()
         optimizer.step()
 
     with (
         hpctrain.track(model, optimizer, exchange=Dense(), out=folder, comm=on_nodes(world)),
-        pytest.raises(UsageError, match=mistake),
+        pytest.raises(UsageError, match=message),
     ):
         step()
+
+
+def test_a_layer_may_be_frozen_with_the_gradient_of_an_earlier_training(world, folder, meshes):
+    model = shard(Net(), meshes())
+    compute_loss(model, 0, world.rank).backward()
+    model.layers[0].requires_grad_(False)
+    optimizer = torch.optim.SGD(model.head.parameters(), 0.1)
+    with hpctrain.track(model, optimizer, exchange=Dense(), out=folder, comm=on_nodes(world)):
+        compute_loss(model, 1, world.rank).backward()
+        optimizer.step()
+    assert len(set(world.allgather_bytes(weights(model).numpy().tobytes()))) == 1
 
 
 def test_a_single_replica_gets_a_warning(world, folder, meshes, capfd):

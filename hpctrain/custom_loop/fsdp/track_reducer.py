@@ -27,7 +27,7 @@ from hpctrain.custom_loop.updates.hooks import OptimizerStep, UpdateHooks
 from hpctrain.data.loading.nested_batch import iter_leaves
 from hpctrain.errors import UsageError
 from hpctrain.exchange import ExchangeConfig
-from hpctrain.params.dtensor import fsdp2_modules
+from hpctrain.params.dtensor import fsdp2_modules, local_shard
 from hpctrain.params.fsdp_shards import FsdpShards
 from hpctrain.transport.network_hierarchy import RankGroupResolver
 
@@ -75,6 +75,8 @@ class HsdpGradientReducer(ShardExchange):
         """The parameters whose gradients hold something that only this replica has."""
         self._delivered: set[nn.Parameter] = set()
         """The parameters whose gradients the exchange has got in the running pass."""
+        self._overflowed: list[nn.Parameter] = []
+        """The parameters whose gradients an overflow has made NaN."""
         self._factor = 1.0
         """The factor on this replica's gradients in the running pass."""
         self._stream: torch.cuda.Stream | None = None
@@ -106,7 +108,24 @@ class HsdpGradientReducer(ShardExchange):
         if not self._is_in_pass:
             self._is_in_pass = True
             self._update_hooks.gradients.on_gradient()
+            self._forget_handled_overflow()
             torch_compat.queue_post_backward_callback(self._end_pass)
+
+    def _on_overflow(self, reached: set[int]) -> None:
+        super()._on_overflow(reached)
+        self._overflowed = [self.flat.parameters[i] for i in reached if self.flat.shapes[i].numel()]
+
+    @torch.no_grad()
+    def _forget_handled_overflow(self) -> None:
+        """Zero the NaN that an overflow has left, once the loop has cleared some of the gradients.
+
+        One that no optimizer clears would be exchanged again, and spoil every later step.
+        """
+        gradients = [local_shard(p.grad) for p in self._overflowed if p.grad is not None]
+        spoiled = [gradient for gradient in gradients if gradient.isnan().any()]
+        if len(spoiled) < len(self._overflowed):
+            torch_compat.zero_each(spoiled)
+            self._overflowed = []
 
     @torch.no_grad()
     def _on_shard(self, group: Any, parameter: nn.Parameter) -> None:
@@ -168,7 +187,7 @@ class HsdpGradientReducer(ShardExchange):
     def _end_pass(self) -> None:
         self._is_in_pass = False
         for name, parameter in self._frozen.items():
-            if parameter.grad is not None:
+            if parameter.requires_grad and parameter.grad is not None:
                 raise UsageError(
                     f"{name} was frozen when track was called, and exchange= cannot add it to a "
                     "sharded model. Freeze it only after track, or use hpctrain.attach"
@@ -218,10 +237,10 @@ class HsdpGradientReducer(ShardExchange):
 
     def _on_update(self, step: OptimizerStep) -> None:
         unsent = self._unsent.intersection(optimizer_params(step.optimizer)) if self._unsent else ()
-        if any(parameter.grad is not None for parameter in unsent):
+        if self._is_in_pass or any(parameter.grad is not None for parameter in unsent):
             raise UsageError(
-                "the optimizer steps on gradients that the replicas have not averaged. Call "
-                "set_requires_all_reduce(True) before the last backward pass of each step"
+                "the optimizer steps on gradients that the replicas have not averaged. Step after "
+                "backward(), and call set_requires_all_reduce(True) before a step's last pass"
             )
         if self.clipping and self._rollback.pending and not self._rollback.has_applied:
             with torch.no_grad():  # the loop may have replaced `.grad` with clipped copies
