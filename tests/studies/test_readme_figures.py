@@ -10,6 +10,7 @@ from statistics import mean
 from benchmarks.convergence import (
     distilgpt2,
     full_times,
+    sharded,
     text_classification,
     topk_adamw,
 )
@@ -26,6 +27,8 @@ def test_the_comparisons_with_the_peers_are_those_of_the_stored_results():
     assert distilgpt2.format_table() in SLOW_NETWORKS.read_text()
     assert full_times.format_table() in SLOW_NETWORKS.read_text()
     assert text_classification.format_table() in SLOW_NETWORKS.read_text()
+    assert sharded.format_gpt_table() in SLOW_NETWORKS.read_text()
+    assert sharded.format_time_table() in SLOW_NETWORKS.read_text()
 
 
 def test_the_table_of_whole_commands_is_that_of_the_stored_results():
