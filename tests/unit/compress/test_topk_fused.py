@@ -214,11 +214,12 @@ def test_a_run_without_triton_says_so_and_trains(monkeypatch, tmp_path, capsys):
         return device_training.train(device_training.TREE | {"exchange": exchange}, folder)
 
     find_failure = triton_launch.find_kernel_failure
-    with one_gpu(monkeypatch):
+    # `patch` ends first, or it would put the simulation's stub back for the tests that follow.
+    with one_gpu(monkeypatch), monkeypatch.context() as patch:
         folder = tmp_path / "torch"
         expected = train(gpu_kernel="torch")
-        monkeypatch.setattr(triton_launch, "find_kernel_failure", find_failure)
-        monkeypatch.setattr(triton_launch, "_find_kernel", lambda _: __import__("no_triton"))
+        patch.setattr(triton_launch, "find_kernel_failure", find_failure)
+        patch.setattr(triton_launch, "_find_kernel", lambda _: __import__("no_triton"))
         folder = tmp_path / "auto"
         assert train() == expected
     assert capsys.readouterr().err.count("warning: the Triton kernels failed on 2 of 2 ranks") == 1
