@@ -128,8 +128,8 @@ def test_a_run_knows_its_time_limit_without_a_signal(site: Site, slurm: Slurm) -
 @pytest.mark.smoke
 def test_real_slurm_answers_the_queries_on_a_hidden_partition(site: Site, slurm: Slurm) -> None:
     slurm.call("scontrol", "create", "partition=secret", "nodes=node1", "hidden=yes")
-    # Root sees hidden partitions anyway.
-    as_user = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+    # Root sees hidden partitions anyway. Another user may be unable to enter the checkout.
+    as_user = ["env", "--chdir=/", "setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
     script = f"{read_functions('slurm')}\nSLURM_JOB_PARTITION=secret is_preemptible && echo yes"
     assert slurm.call(*as_user, "bash", "-c", script).strip() == "yes"
 
