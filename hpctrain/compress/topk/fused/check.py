@@ -69,7 +69,7 @@ def _run_on_sample(kernels: TopkKernels, device: torch.device) -> _Results:
     # So many elements fill several segments of a bitmap.
     thirds = BlockCyclicPartition(_LARGE_N, 3)
     compact = MessageFormat(thirds, 1010, SparseEncoding("elias_fano", "log4"), weights)
-    yield from _run_hops(kernels, vectors.clone(), weights, compact)
+    yield from _run_hops(kernels, vectors, weights, compact)
     halves = BlockCyclicPartition(_LARGE_N, 2)
     plain = MessageFormat(halves, 1510, SparseEncoding("block16", "float16"))
     yield from _run_hops(kernels, vectors, None, plain)
@@ -85,7 +85,8 @@ def _run_hops(
     kernels: TopkKernels, vectors: Tensor, weights: SelectionWeights | None, form: MessageFormat
 ) -> _Results:
     # Coarse values have ties and zeros, and their sums are exact in any order.
-    gradient_N, params_N, velocity_N, residual_N, acc_N = vectors.mul_(8).round_()
+    # Each vector is allocated alone, as in a step, because Triton compiles for its alignment.
+    gradient_N, params_N, velocity_N, residual_N, acc_N = [(8 * row).round() for row in vectors]
     next_velocity_N = torch.empty_like(velocity_N)
     gradient = BorrowedGradient({0: gradient_N})
     terms = AccumulatorTerms(
